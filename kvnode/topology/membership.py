@@ -1,8 +1,8 @@
 """Gossip-based membership and failure detection, after SWIM.
 
-A node notices immediately when its connection to a member breaks. If no new connection follows, it
-gossips a *liveness query*, which asks whether any node has a newer heartbeat of that member. A live
-member responds by raising its heartbeat counter. Otherwise it becomes suspect, and later dead.
+A node notices immediately when its connection to a member breaks. It then gossips a *liveness
+query*, which asks whether any node has a newer heartbeat of that member. A live member responds by
+raising its heartbeat counter. Otherwise it becomes suspect, and later dead.
 
 Rules: merging states
 ---------------------

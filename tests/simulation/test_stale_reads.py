@@ -127,6 +127,26 @@ async def test_repairs_do_not_count_before_a_late_coordinator_has_connected(clus
     assert await read(cluster, stale, document_id) == "deleted"
 
 
+@pytest.mark.parametrize(("via", "skipped"), [("a1", "a2"), ("a2", "a1")])
+@patch.object(Hints, "schedule_repair", lambda *_: None)
+@simulated(settings_of(**UNREPAIRED), seeds=2)
+async def test_node_notices_at_once_that_only_its_link_to_a_coordinator_broke(
+    cluster, via, skipped
+):
+    document_id, transport = await secret(cluster), cluster.nodes[skipped].serving.transport
+    await caught_up(cluster)
+    with staying_behind:
+        cluster.loop.network.partition([via], [skipped])
+        await cluster.until(lambda: not transport.connected(via), 5.0, "the link is still open")
+        await cluster.delete(via, document_id)
+        await asyncio.sleep(0.3)
+        assert not answers_alone(cluster, skipped, document_id)
+        await cluster.heal()
+        await cluster.until(lambda: transport.connected(via), 5.0, "the link is still closed")
+        assert not answers_alone(cluster, skipped, document_id)
+        assert await read(cluster, skipped, document_id) == "deleted"
+
+
 @simulated()
 async def test_node_that_is_too_busy_for_its_timers_does_not_count_as_paused(cluster):
     document_id = await secret(cluster)

@@ -14,6 +14,8 @@ Rules
    is disconnected everywhere at about the same time, in other regions too.
 4. When a neighbour stops responding, this node may be the one that is cut off. It therefore checks
    its connections to that neighbour's entire region.
+5. When a link within the region closes, the neighbours are asked at once whether the peer is alive.
+   If it is, its writes skip this node, which must stop answering reads alone.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -115,6 +117,11 @@ class Gossip(ServiceBase):
         self.membership.on_disconnected(peer, self._clock.monotonic_s())
         self.neighbours.peer_connection_changed(peer)
 
+    def query_lost_peer(self, peer: NodeId) -> None:
+        """Ask the neighbours whether a peer that has just disconnected is alive (rule 5)."""
+        # The query is not recorded, so the periodic one follows if no neighbour receives this one.
+        self._send_suspicions(self.membership.liveness_queries_for([peer]))
+
     def peer_unresponsive(self, peer: NodeId) -> None:
         """Report to other nodes that a monitored peer has stopped responding.
 
@@ -133,8 +140,11 @@ class Gossip(ServiceBase):
             for suspicion in suspicions
             if self.membership.record_liveness_query(suspicion, now_s)
         ]
-        if fresh:
-            request, size_bytes = Doubt(tuple(fresh)), 32 * len(fresh)
+        self._send_suspicions(fresh)
+
+    def _send_suspicions(self, suspicions: Sequence[LivenessQuery]) -> None:
+        if suspicions:
+            request, size_bytes = Doubt(tuple(suspicions)), 32 * len(suspicions)
             on_response = partial(self._on_response, "a neighbour", self._on_refutations)
             self.neighbours.broadcast(Op.DOUBT, request, size_bytes, on_response, remote=True)
 

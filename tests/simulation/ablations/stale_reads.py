@@ -8,6 +8,7 @@ from kvnode.coordinator.read import Read
 from kvnode.replica import pauses
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.pauses import PauseDetector
+from kvnode.services.membership.gossip import Gossip
 from kvnode.services.repair import catchup
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.repair.ledger import RepairLedger
@@ -53,6 +54,18 @@ def suspension_not_counted_as_a_pause(self, original, clock):
     """Pauses are measured with a clock that stops while the machine is suspended."""
     original(self, clock)
     self._now_s = clock.monotonic_s
+
+
+@instead(
+    Gossip,
+    "query_lost_peer",
+    "I110: |assert not True",
+    partial(
+        tests.test_node_notices_at_once_that_only_its_link_to_a_coordinator_broke, 0, "a1", "a2"
+    ),
+)
+def lost_peer_queried_only_later(self, peer):
+    """A link that closes and soon reopens leaves a replica unaware of the deletes it has missed."""
 
 
 @instead(CatchUp, "_is_cut_off", _FAST_PATH, _returns("cut off"))

@@ -16,10 +16,10 @@ from scripts.command import run
 from scripts.kubernetes import advice, changes, lifecycle, loss, monitoring, recovery
 from scripts.kubernetes.release import Setup
 from scripts.stage.cluster import ClusterError
-from scripts.stage.releases import LAST_RELEASE, RELEASES
+from scripts.stage.releases import LAST_RELEASE, PEERS, RELEASES
 from scripts.stage.report import say
 
-_ROLLING_RELEASES: Final = [LAST_RELEASE.commit]
+_ROLLING_RELEASES: Final = [peer.commit for peer in PEERS]
 #: Each scenario, and the option without which it cannot run.
 _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "helm": (partial(lifecycle.lifecycle, gitops=False), ""),

@@ -27,13 +27,16 @@ class Release(NamedTuple):
     accepts_handshake: bool = True
 
 
-#: The only earlier release whose nodes share a cluster with this tree's.
-LAST_RELEASE: Final = Release("7647c1ab", (0, 6), format=8)
+LAST_RELEASE: Final = Release("89b40ba6", (0, 7), format=8)
+#: The oldest release whose nodes share a cluster with this tree's. Older clusters go through it.
+OLDEST_PEER: Final = Release("7647c1ab", (0, 6), format=8)
+#: The releases from which a rolling upgrade leads to this tree.
+PEERS: Final = (LAST_RELEASE, OLDEST_PEER)
 #: The releases whose data this tree opens, by commit.
 RELEASES: Final = {
     release.commit: release
     for release in (
-        LAST_RELEASE,
+        *PEERS,
         Release("9f7d4212", (0, 5), format=7),
         Release("f115b4ac", (0, 4), format=6),
         Release("398e5d28", (0, 3), format=6),

@@ -10,7 +10,7 @@ import typer
 
 from scripts.command import run
 from scripts.stage.cluster import ClusterError
-from scripts.stage.releases import LAST_RELEASE, RELEASES
+from scripts.stage.releases import OLDEST_PEER, PEERS, RELEASES
 from scripts.stage.report import say
 from scripts.upgrade.large import check_large_upgrade
 from scripts.upgrade.rolling import check_rolling_upgrade
@@ -27,15 +27,15 @@ _RELEASE_0_5: Final = RELEASES["9f7d4212"]
 #: The checks with many documents, and the release that stores those.
 _FOUNDERS: Final = {"sealing": _RELEASE_0_4, "wrapping": _RELEASE_0_5}
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
-    LAST_RELEASE.commit: partial(check_rolling_upgrade, ()),
-    "format6": partial(check_rolling_upgrade, (_RELEASE_0_4,)),
+    **{peer.commit: partial(check_rolling_upgrade, peer, ()) for peer in PEERS},
+    "format6": partial(check_rolling_upgrade, OLDEST_PEER, (_RELEASE_0_4,)),
     "twelve": partial(check_large_upgrade, _RELEASE_0_3),
-    "finalized": partial(check_rolling_upgrade, (_RELEASE_0_2, _RELEASE_0_3)),
+    "finalized": partial(check_rolling_upgrade, OLDEST_PEER, (_RELEASE_0_2, _RELEASE_0_3)),
     "unfinalized": partial(check_migration, _RELEASE_0_2, _RELEASE_0_3),
     **{
         commit: partial(check_migration, release, release)
         for commit, release in RELEASES.items()
-        if release != LAST_RELEASE
+        if release not in PEERS
     },
 }
 _NAMES: Final = (*_CHECKS, *_FOUNDERS)

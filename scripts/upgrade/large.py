@@ -22,7 +22,7 @@ from scripts.stage.final import Files
 from scripts.stage.load import Load, running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import LAST_RELEASE, Environment, Release, install_release
+from scripts.stage.releases import OLDEST_PEER, Environment, Release, install_release
 from scripts.stage.report import say
 from scripts.stage.workload.process import Poll
 from scripts.stage.workload.target import Target
@@ -41,7 +41,7 @@ _CONFIG: Final = (
 
 def check_large_upgrade(founder: Release, directory: Path, builds: Path, _regions: int) -> bool:
     """Return True if no retryable request and no check failed. The cluster has one region."""
-    first, old = install_release(founder, builds), install_release(LAST_RELEASE, builds)
+    first, old = install_release(founder, builds), install_release(OLDEST_PEER, builds)
     with closing(MixedCluster(directory, nodes=_NODES, regions=1, config=_CONFIG)) as cluster:
         cluster.create(first, secure=False)
         owners = cluster.view("a1", "ring")["owners"]

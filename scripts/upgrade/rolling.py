@@ -14,7 +14,7 @@ from scripts.stage.final import Files
 from scripts.stage.load import running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import LAST_RELEASE, Release, install_release
+from scripts.stage.releases import Release, install_release
 from scripts.stage.report import print_raw
 from scripts.upgrade.refusal import check_refusals
 
@@ -27,15 +27,16 @@ _TENANTS: Final = ("shop", "bank")
 
 
 def check_rolling_upgrade(
-    earlier: Sequence[Release], directory: Path, builds: Path, regions: int
+    peer: Release, earlier: Sequence[Release], directory: Path, builds: Path, regions: int
 ) -> bool:
     """Return True if no retryable request and no check failed.
 
     Args:
-        earlier: The releases that run the cluster before the last release does. The first creates
-            it, and each of the others finalizes it. The last release leaves it unfinalized.
+        peer: The release that is upgraded, and to which the cluster is rolled back.
+        earlier: The releases that run the cluster before ``peer`` does. The first creates it, and
+            each of the others finalizes it. ``peer`` leaves it unfinalized.
     """
-    old, releases = install_release(LAST_RELEASE, builds), earlier or [LAST_RELEASE]
+    old, releases = install_release(peer, builds), earlier or [peer]
     with closing(MixedCluster(directory, regions=regions, config=_CONFIG)) as cluster:
         cluster.create(install_release(releases[0], builds), secure=True)
         for release in earlier[1:]:

@@ -33,7 +33,7 @@ from scripts.stage.expect import expect
 from scripts.stage.load import running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import LAST_RELEASE, Release, install_release
+from scripts.stage.releases import OLDEST_PEER, Release, install_release
 from scripts.stage.report import say
 from scripts.stage.workload.history import MARK_BYTES, MARK_PATTERN
 from scripts.upgrade import wrapping
@@ -124,7 +124,7 @@ def check_sealing(
     founder: Release, document_count: int, directory: Path, builds: Path, _regions: int
 ) -> bool:
     """Return True if no retryable request and no check failed. The cluster has one region."""
-    first, old = install_release(founder, builds), install_release(LAST_RELEASE, builds)
+    first, old = install_release(founder, builds), install_release(OLDEST_PEER, builds)
     people = _People(document_count)
     timeout_s = TIMEOUT_S + document_count / _DOCUMENTS_PER_S_MIN
     old_backup, new_backup = directory / "old-backup", directory / "new-backup"

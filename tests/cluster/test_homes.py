@@ -10,7 +10,7 @@ import stele
 
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
-from scripts.stage.releases import LAST_RELEASE, RELEASES
+from scripts.stage.releases import OLDEST_PEER, RELEASES
 from tests.cluster.mixed import MixedNodes
 from tests.examples.accounts import race
 from tests.support.clusters import QUICK, REGIONS
@@ -152,7 +152,7 @@ def test_nodes_of_the_last_release_take_part_in_takes_with_a_home(make_cluster, 
             return store.create("text", home=home, how=stele.How("each_quorum")).id
 
     cluster, old_nodes = make_cluster(regions=2, config=QUICK + REGIONS), ("a3", "b2", "b3")
-    old = released_tree(LAST_RELEASE.commit, tmp_path, *_PACKAGES)
+    old = released_tree(OLDEST_PEER.commit, tmp_path, *_PACKAGES)
     # The cluster keeps its founder's format 6 until it is finalized.
     (tmp_path / "founder").mkdir()
     founder = released_tree("f115b4ac", tmp_path / "founder", *_PACKAGES)

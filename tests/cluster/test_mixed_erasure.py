@@ -7,7 +7,7 @@ import pytest
 
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
-from scripts.stage.releases import LAST_RELEASE
+from scripts.stage.releases import OLDEST_PEER
 from tests.cluster.mixed import MixedNodes
 from tests.support.released_tree import released_tree
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
 @pytest.fixture
 def nodes(make_cluster, tmp_path):
-    old = released_tree(LAST_RELEASE.commit, tmp_path, "kvnode", "docservice", "cluster")
+    old = released_tree(OLDEST_PEER.commit, tmp_path, "kvnode", "docservice", "cluster")
     started = MixedNodes(make_cluster(), {"a1": ROOT, "a2": old, "a3": old})
     yield started
     started.kill()

@@ -10,7 +10,7 @@ import pytest
 from cluster.backup.format.reading import open_backup
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
-from scripts.stage.releases import LAST_RELEASE
+from scripts.stage.releases import OLDEST_PEER
 from tests.cluster.mixed import MixedNodes
 from tests.support.released_tree import released_tree
 
@@ -21,7 +21,7 @@ NAMES = "a1", "a2", "a3"
 
 @pytest.fixture
 def nodes(make_cluster, tmp_path):
-    old = released_tree(LAST_RELEASE.commit, tmp_path, "kvnode", "docservice", "cluster")
+    old = released_tree(OLDEST_PEER.commit, tmp_path, "kvnode", "docservice", "cluster")
     started = MixedNodes(make_cluster(), {"a1": ROOT, "a2": ROOT, "a3": old})
     yield started
     started.kill()

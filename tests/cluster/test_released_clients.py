@@ -10,7 +10,7 @@ import pytest
 from cluster.local import processes
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import REUSE_CONFIG, call, wait_until
-from scripts.stage.releases import LAST_RELEASE
+from scripts.stage.releases import OLDEST_PEER
 from tests.support.released_tree import released_tree
 
 pytestmark = [
@@ -23,6 +23,7 @@ RELEASES = {
     "0.4": "f115b4ac",
     "0.5": "9f7d4212",
     "0.6": "7647c1ab",
+    "0.7": "89b40ba6",
 }
 
 PYTHON = """
@@ -133,7 +134,7 @@ def test_clients_and_session_tokens_of_both_releases_work_in_a_half_upgraded_clu
     make_cluster, tmp_path
 ):
     paths = "kvnode", "docservice", "cluster", "deploy/javascript"
-    tree = released_tree(LAST_RELEASE.commit, tmp_path, *paths)
+    tree = released_tree(OLDEST_PEER.commit, tmp_path, *paths)
     cluster = make_cluster(config=REUSE_CONFIG)
     released = [sys.executable, "-m", "cluster", "up", *cluster.up_options]
     environment = os.environ | {"PYTHONPATH": str(tree)}

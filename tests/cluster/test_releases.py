@@ -4,7 +4,7 @@ import pytest
 
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
-from scripts.stage.releases import LAST_RELEASE
+from scripts.stage.releases import OLDEST_PEER
 from tests.cluster.mixed import MixedNodes
 from tests.support.released_tree import released_tree
 
@@ -17,11 +17,11 @@ def _tree(commit, directory):
     return released_tree(commit, directory / commit, "kvnode", "docservice", "cluster")
 
 
-def test_unfinalized_cluster_is_joined_once_its_nodes_have_the_last_release(make_cluster, tmp_path):
+def test_unfinalized_cluster_is_joined_once_its_nodes_have_the_oldest_peer(make_cluster, tmp_path):
     def status_of(node):
         return call("GET", f"{cluster.ops_url(node)}/admin/status").json
 
-    cluster, last = make_cluster(), _tree(LAST_RELEASE.commit, tmp_path)
+    cluster, last = make_cluster(), _tree(OLDEST_PEER.commit, tmp_path)
     nodes = MixedNodes(cluster, {"a1": ROOT, "a2": last, "a3": _tree("9f7d4212", tmp_path)})
     try:
         nodes.start(*cluster.nodes)

@@ -10,7 +10,7 @@ import pytest
 
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
-from scripts.stage.releases import LAST_RELEASE
+from scripts.stage.releases import OLDEST_PEER
 from tests.cluster.mixed import MixedNodes
 from tests.support.released_tree import released_tree
 
@@ -39,7 +39,7 @@ class Nodes(MixedNodes):
 
 @pytest.fixture(params=["this release", "last release", "half upgraded"])
 def nodes(request, make_cluster, tmp_path):
-    old = released_tree(LAST_RELEASE.commit, tmp_path, "kvnode", "docservice", "cluster")
+    old = released_tree(OLDEST_PEER.commit, tmp_path, "kvnode", "docservice", "cluster")
     trees = {
         "this release": [ROOT] * 3,
         "last release": [old] * 3,

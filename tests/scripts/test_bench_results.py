@@ -70,11 +70,11 @@ def test_manual_has_a_marker_for_every_table_that_it_relies_on():
     assert lines_of("processes")[0]["nodes"] == 3
 
 
-def test_readme_shows_the_measured_costs_with_tls():
+def test_readme_shows_the_measured_costs_and_latencies():
     """After a new measurement, copy these rows into the README."""
     measured = re.sub(" +", " ", "".join(page.read_text() for page in PAGES))
-    rows = re.findall(r"(?m)^\| .+? \|(?: \d[^|]*\|){4}$", README.read_text())
-    assert len(rows) == 5
+    rows = re.findall(r"(?m)^\| .+? \|(?: \d[^|]*\|){2,4}$", README.read_text())
+    assert len(rows) == 7
     assert [row for row in rows if row not in measured] == []
 
 

@@ -19,12 +19,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import jwt
-import msgspec
+from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 from kvnode.security.tokens import (
     Grant,
-    PublicKey,
     TokenRejected,
     TokenRejectionReason,
     TokenUnverifiable,
@@ -44,13 +44,6 @@ class UnusableKeySet(Exception):
     """The identity provider's key set has no usable key."""
 
 
-class _SigningKey(msgspec.Struct, frozen=True):
-    #: The key id, which a token gives in its ``kid`` header.
-    name: str | None
-    algorithm: str
-    key: PublicKey
-
-
 class IdentityProvider:
     """Holds a provider's public keys, and verifies its tokens with them."""
 
@@ -59,7 +52,7 @@ class IdentityProvider:
         self._published_key_set = b""
         #: Why the last fetch of the provider's keys failed; empty if it succeeded.
         self.fetch_error = "they have not been fetched yet"
-        self._keys: tuple[_SigningKey, ...] = ()
+        self._keys: tuple[jwt.PyJWK, ...] = ()
         self.key_change_callbacks: list[Callable[[], None]] = []
         #: Called when a token names an unknown key, which may have been rotated in recently.
         self.on_unknown_key: Callable[[], None] = lambda: None
@@ -97,9 +90,9 @@ class IdentityProvider:
             raise TokenRejected(TokenRejectionReason.ALGORITHM, text)
         rejection = None
         for key in self._keys:
-            if key.algorithm == algorithm and (name is None or key.name in {None, name}):
+            if key.algorithm_name == algorithm and (name is None or key.key_id in {None, name}):
                 try:
-                    return verify_with_key(token, key.key, algorithm, self._settings, now_s)
+                    return verify_with_key(token, key, self._settings, now_s)
                 except TokenRejected as error:
                     if error.reason is not TokenRejectionReason.SIGNATURE:
                         raise
@@ -116,16 +109,9 @@ class IdentityProvider:
         raise rejection
 
 
-def _parse_key_set(published: bytes) -> tuple[_SigningKey, ...]:
+def _parse_key_set(published: bytes) -> tuple[jwt.PyJWK, ...]:
     try:
-        keys = tuple(
-            _SigningKey(key.key_id, key.algorithm_name, key.key)
-            for key in jwt.PyJWKSet.from_json(published.decode()).keys
-            if key.algorithm_name in ALGORITHMS
-            and key.public_key_use in (None, "sig")
-            and isinstance(key.key, PublicKey)
-            and not (isinstance(key.key, RSAPublicKey) and key.key.key_size < _RSA_BITS_MIN)
-        )
+        keys = tuple(filter(_is_usable, jwt.PyJWKSet.from_json(published.decode()).keys))
     except (jwt.PyJWTError, *_MALFORMED_KEY_ERRORS) as error:
         raise UnusableKeySet(
             "The identity provider's response or key file is not a JSON Web Key Set (RFC 7517)."
@@ -135,3 +121,13 @@ def _parse_key_set(published: bytes) -> tuple[_SigningKey, ...]:
     if len(keys) > SIGNING_KEYS_MAX:
         raise UnusableKeySet(f"The key set has {len(keys)} keys; the limit is {SIGNING_KEYS_MAX}.")
     return keys
+
+
+def _is_usable(key: jwt.PyJWK) -> bool:
+    if key.algorithm_name not in ALGORITHMS or key.public_key_use not in (None, "sig"):
+        return False
+    if isinstance(key.key, RSAPublicKey):
+        return key.key.key_size >= _RSA_BITS_MIN
+    if isinstance(key.key, EllipticCurvePublicKey):
+        return isinstance(key.key.curve, SECP256R1)
+    return isinstance(key.key, Ed25519PublicKey)

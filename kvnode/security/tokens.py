@@ -23,19 +23,16 @@ from typing import Annotated, Any, Final, Protocol
 
 import jwt
 import msgspec
-from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
-from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from jwt.algorithms import OKPAlgorithm
 from jwt.types import Options
 from msgspec.structs import replace
 
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.topology.settings import AuthSettings
 from kvnode.views.formatting import format_time
-
-PublicKey = Ed25519PublicKey | EllipticCurvePublicKey | RSAPublicKey
 
 ALGORITHM: Final = "EdDSA"
 AUDIENCE: Final = "stele"
@@ -177,7 +174,7 @@ class TokenSigner:
     def use_secrets(self, secrets: Mapping[int, bytes]) -> None:
         """Replace the signing secrets, which are given by generation."""
         self._keys = {
-            generation: _derive_key(secret, self._cluster_id)
+            generation: _as_jwk(_derive_key(secret, self._cluster_id))
             for generation, secret in secrets.items()
         }
 
@@ -231,7 +228,7 @@ class TokenVerifier:
 
     def __init__(self, secret: bytes, cluster_id: str, other: ExternalIssuer | None = None) -> None:
         self._cluster_id = cluster_id
-        self._keys = {0: _derive_key(secret, cluster_id).public_key()}
+        self._keys = {0: _as_jwk(_derive_key(secret, cluster_id).public_key())}
         self._issuer = _ISSUER_PREFIX + cluster_id
         self._expected_claims = AuthSettings(issuer=self._issuer, audience=AUDIENCE)
         self._external_issuer = other
@@ -243,7 +240,7 @@ class TokenVerifier:
     def use_secrets(self, secrets: Mapping[int, bytes]) -> None:
         """Replace the signing secrets, which are given by generation."""
         self._keys = {
-            generation: _derive_key(secret, self._cluster_id).public_key()
+            generation: _as_jwk(_derive_key(secret, self._cluster_id).public_key())
             for generation, secret in secrets.items()
         }
         for callback in self.key_change_callbacks:
@@ -290,7 +287,7 @@ class TokenVerifier:
             )
         for generation, key in self._keys.items():
             try:
-                grant = verify_with_key(token, key, ALGORITHM, self._expected_claims, now_s)
+                grant = verify_with_key(token, key, self._expected_claims, now_s)
             except TokenExpired as error:
                 error.expired_grant = replace(error.grant, generation=generation)
                 raise
@@ -321,9 +318,7 @@ def _find_copying_mistake(token: str) -> str:
     return ""
 
 
-def verify_with_key(
-    token: str, key: PublicKey, algorithm: str, expected: AuthSettings, now_s: float
-) -> Grant:
+def verify_with_key(token: str, key: jwt.PyJWK, expected: AuthSettings, now_s: float) -> Grant:
     """Verify a token with a given key, and return its grant.
 
     Args:
@@ -332,7 +327,7 @@ def verify_with_key(
     Raises:
         TokenRejected: The signature is invalid, or a claim is missing or invalid.
     """
-    claims, standard = _verify_and_decode_claims(token, key, algorithm, expected)
+    claims, standard = _verify_and_decode_claims(token, key, expected)
     if not _name_fits_in_revocation_list(standard.sub):
         raise malformed_token_error(
             f"its 'sub' claim must be a string of at most {_TOKEN_NAME_BYTES_MAX} bytes"
@@ -363,14 +358,14 @@ def verify_with_key(
 
 
 def _verify_and_decode_claims(
-    token: str, key: PublicKey, algorithm: str, expected: AuthSettings
+    token: str, key: jwt.PyJWK, expected: AuthSettings
 ) -> tuple[dict[str, Any], _Claims]:
     issuer, audience = expected.issuer, expected.audience
     try:
         claims = jwt.decode(
             token,
             key,
-            [algorithm],
+            [key.algorithm_name],
             issuer=issuer,
             audience=audience,
             options=_JWT_OPTIONS_WITHOUT_TIME_CHECKS,
@@ -423,3 +418,8 @@ def _derive_key(secret: bytes, cluster_id: str) -> Ed25519PrivateKey:
     purpose = _KEY_DERIVATION_LABEL + cluster_id.encode()
     seed = HKDF(SHA256(), _KEY_BYTES, salt=None, info=purpose).derive(secret)
     return Ed25519PrivateKey.from_private_bytes(seed)
+
+
+def _as_jwk(key: Ed25519PrivateKey | Ed25519PublicKey) -> jwt.PyJWK:
+    """Bind a key to its algorithm. PyJWT has deprecated keys that are not."""
+    return jwt.PyJWK(OKPAlgorithm.to_jwk(key, as_dict=True), ALGORITHM)

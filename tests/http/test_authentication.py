@@ -33,6 +33,7 @@ from kvnode.views.credentials import TOKEN_USE_SAMPLE_INTERVAL_S
 from kvnode.views.nodes import Quota
 from tests.http.connections import until_arrived
 from tests.support.http import CLUSTER_ID, NOW_MS, SECRET, bearer, one_loop, request, serving
+from tests.support.jwks import signed_with
 
 NOW_S = NOW_MS // 1000
 BODY = b'{"content":"hello"}'
@@ -60,7 +61,7 @@ def signed(*, secret=SECRET, cluster_id=CLUSTER_ID):
 def forged(algorithm, key):
     claims = jwt.decode(signed(), options={"verify_signature": False})
     header = jwt.get_unverified_header(signed())
-    return jwt.encode(claims, key, algorithm, headers={"kid": header["kid"]})
+    return signed_with(key, algorithm, claims, {"kid": header["kid"]})
 
 
 def token_of(header):

@@ -31,6 +31,7 @@ from kvnode.security.tokens import (
 from kvnode.state.registry import ClusterRegistry
 from kvnode.state.registry_kinds import NAME_BYTES_MAX
 from kvnode.topology.settings import AuthSettings
+from tests.support.jwks import signed_with
 from tests.support.names import NAMES
 
 SECRET = bytes(range(32))
@@ -73,7 +74,7 @@ VERIFIER, PROVIDER = verifier(published(**KEYS))
 def token(algorithm="ES256", kid=None, **claims):
     """Return a provider token with some claims changed. None omits a claim."""
     said = {name: value for name, value in (CLAIMS | claims).items() if value is not None}
-    return jwt.encode(said, KEYS[algorithm], algorithm, headers={"kid": kid or algorithm})
+    return signed_with(KEYS[algorithm], algorithm, said, {"kid": kid or algorithm})
 
 
 def reason(text, now_s=NOW_S):
@@ -130,13 +131,8 @@ def test_rejects_a_token_with_wrong_or_missing_claims(claims, expected):
 def test_token_algorithm_must_match_its_key():
     """The known attacks are "none" and an HMAC that uses the public key as its secret."""
     header = {"kid": "RS256"}
-    assert (
-        reason(jwt.encode(CLAIMS, None, "none", headers=header)) is TokenRejectionReason.ALGORITHM
-    )
-    assert (
-        reason(jwt.encode(CLAIMS, "x" * 32, "HS256", headers=header))
-        is TokenRejectionReason.ALGORITHM
-    )
+    assert reason(signed_with(None, "none", CLAIMS, header)) is TokenRejectionReason.ALGORITHM
+    assert reason(signed_with("x" * 32, "HS256", CLAIMS, header)) is TokenRejectionReason.ALGORITHM
     assert reason(token("ES256", kid="RS256")) is TokenRejectionReason.SIGNATURE
 
 
@@ -154,12 +150,14 @@ def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
     provider.load_key_set(published(new=after))
     sound = json.loads(published(new=after))["keys"][0]
     odd = [{**sound, "use": ["sig"]}, {**sound, "alg": ["ES256"]}, {"kty": "oct"}]
+    other_curve = json.loads(published(new=ec.generate_private_key(ec.SECP384R1())))["keys"][0]
+    odd.append({**other_curve, "alg": "ES256"})
     described = [json.dumps({"keys": keys}).encode() for keys in (7, [], *([one] for one in odd))]
     for useless in (b"", b"{}", b"[]", b"\xff", b"[" * 100_000, *described):
         with pytest.raises(UnusableKeySet):
             provider.load_key_set(useless)
     assert checked.verify(token(kid="new"), NOW_S).name == "auth0|ann"
-    old = jwt.encode(CLAIMS, before, "ES256", headers={"kid": "old"})
+    old = signed_with(before, "ES256", CLAIMS, {"kid": "old"})
     with pytest.raises(TokenRejected, match="unknown key"):
         checked.verify(old, NOW_S)
     assert heard == ["missing", "changed", "missing"]

@@ -20,6 +20,7 @@ from kvnode.security.tokens import (
     TokenSigner,
     TokenVerifier,
 )
+from tests.support.jwks import signed_with
 
 SECRET = bytes(range(32))
 CLUSTER_ID = "0f" * 16
@@ -54,7 +55,7 @@ def forged(claims, *, key=None, **header):
     good = jwt.decode(TOKEN, options={"verify_signature": False})
     kid = jwt.get_unverified_header(TOKEN)["kid"]
     key = key or Ed25519PrivateKey.generate()
-    return jwt.encode(good | claims, key, "EdDSA", headers={"kid": kid} | header)
+    return signed_with(key, "EdDSA", good | claims, {"kid": kid} | header)
 
 
 def part(value):

@@ -235,7 +235,7 @@ def test_writer_that_was_paused_past_its_lock_keeps_the_next_manifest(minio):
     with paused.lock():
         paused.write_or_replace_file("manifest.json", b"first")
         paused._client.meta.events.register("before-send.s3.PutObject", pause_before_sending)
-        with pytest.raises(OSError, match="lock could not be renewed"):
+        with pytest.raises(OSError, match="another writer has replaced the manifest"):
             paused.write_or_replace_file("manifest.json", b"stale")
     with paused.open("manifest.json") as manifest:
         assert manifest.read() == b"of the next writer"

@@ -143,7 +143,9 @@ def test_partially_written_manifest_record_is_truncated(tmp_path):
         count = written.count
         written.write(5000)
     written.close()
-    change = manifest.read_bytes()[size_bytes:]
+    # A compaction may have added a second record, which needs a table that ``before`` lacks.
+    added = manifest.read_bytes()[size_bytes:]
+    change = added[: 7 + int.from_bytes(added[4:6], "little")]
     # Its last bytes may have a single bit that is set. Without it, they look like a flipped bit.
     for arrived in range(1, len(change) - 8, 7):
         copy = shutil.copytree(before, tmp_path / f"cut{arrived}")

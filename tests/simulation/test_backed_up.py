@@ -5,6 +5,7 @@ Most tests send the follower's requests themselves, so that they can place each 
 
 import asyncio
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -193,8 +194,7 @@ async def test_region_that_leaves_may_have_supplied_a_document(cluster, updates_
     say(cluster, "a1", "b", gone=False)
 
 
-@simulated(erasing())
-async def test_repeated_erasure_is_backed_up_unless_there_was_another_document(cluster):
+async def repeat_around_another_document(cluster):
     first = await backed_up_erasure(cluster)
     assert (await erase(cluster)).is_backed_up is True
     later = await create(cluster, "a2", "later", "ann", quorum=3)
@@ -208,6 +208,17 @@ async def test_repeated_erasure_is_backed_up_unless_there_was_another_document(c
         await asyncio.sleep(30)
     await update(cluster)
     assert (await erase(cluster)).is_backed_up is True
+
+
+@simulated(erasing())
+async def test_repeated_erasure_is_backed_up_unless_there_was_another_document(cluster):
+    await repeat_around_another_document(cluster)
+
+
+@simulated(erasing())
+async def test_repeat_with_its_own_order_is_backed_up_unless_there_was_another_document(cluster):
+    with patch.object(ReusableOrders, "vouches_for", lambda *_: False):
+        await repeat_around_another_document(cluster)
 
 
 def order_counts(cluster):

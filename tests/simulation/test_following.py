@@ -1,6 +1,7 @@
 """Scenarios for the checker of a followed backup, which random histories seldom or never play."""
 
 import asyncio
+import json
 from random import Random
 from unittest.mock import patch
 
@@ -313,7 +314,10 @@ async def test_erasure_during_a_clean_up_is_applied_by_the_next(cluster):
 async def test_backup_of_another_cluster_is_left_alone(cluster):
     followed = await follow(cluster)
     files = followed.target.files
-    files["manifest.json"] = files["manifest.json"].replace(CLUSTER_ID.encode(), b"0" * 32)
+    foreign = json.loads(files["manifest.json"].replace(CLUSTER_ID.encode(), b"0" * 32))
+    # With a wrong checksum, the backup would count as damaged instead.
+    del foreign["checksum"]
+    files["manifest.json"] = json.dumps(foreign).encode()
     before = dict(files)
     await cluster.create("a1", "of this cluster")
     await asyncio.sleep(2 * _INTERVAL_S)

@@ -20,6 +20,9 @@ _TOO_EARLY = "backed up too early"
 _EARLY_MARK = partial(tests.test_erasure_needs_an_update_that_started_after_every_drop, 0)
 _GONE = partial(tests.test_region_that_leaves_may_have_supplied_a_document, 0)
 _REPEATED = partial(tests.test_repeated_erasure_is_backed_up_unless_there_was_another_document, 0)
+_NEW_ORDER = partial(
+    tests.test_repeat_with_its_own_order_is_backed_up_unless_there_was_another_document, 0
+)
 _SPARED = partial(
     tests.test_document_after_the_cutoff_of_an_incomplete_search_may_be_an_earlier_one, 0
 )
@@ -71,7 +74,7 @@ def order_stands_for_a_repeat_after_a_clock_jump(self, original):
     return arrival._replace(monotonic_s=arrival.at_ms / 1000)
 
 
-@instead(OrderExecutor, "_number_drop", _TOO_EARLY, _REPEATED)
+@instead(OrderExecutor, "_number_drop", _TOO_EARLY, _NEW_ORDER)
 def order_keeps_the_number_of_its_first_drop(self, original, job):
     original(self, job)
     numbers, first = self._orders.drop_numbers, vars(self).setdefault("first_numbers", {})

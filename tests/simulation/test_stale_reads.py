@@ -147,6 +147,33 @@ async def test_node_notices_at_once_that_only_its_link_to_a_coordinator_broke(
         assert await read(cluster, skipped, document_id) == "deleted"
 
 
+@pytest.mark.parametrize("is_noticed", [True, False], ids=["both ends notice", "one end notices"])
+@patch.object(Hints, "schedule_repair", lambda *_: None)
+@simulated(settings_of(**UNREPAIRED), seeds=2)
+async def test_node_confirms_its_reads_after_a_break_too_short_to_ask_others(cluster, is_noticed):
+    document_id, network = await secret(cluster), cluster.loop.network
+    transport = cluster.nodes["a1"].serving.transport
+    await caught_up(cluster)
+    with staying_behind:
+        network.partition(["a1"], ["a2"])
+        transport.links["a2"].abort("the connection was reset")
+        other_end = cluster.nodes["a2"].serving.transport.links["a1"]
+        if is_noticed:
+            other_end.abort("the connection was reset")
+        else:
+            # The reset is lost.
+            other_end._transport.pause_reading()
+        await cluster.until(lambda: not transport.connected("a2"), 0.1, "the link is still open")
+        await cluster.delete("a1", document_id)
+        assert cluster.nodes["a2"].serving.transport.connected("a1") is not is_noticed
+        network.heal_all()
+        await cluster.until(lambda: transport.connected("a2"), 0.5, "the link is still closed")
+        await asyncio.sleep(0.01)
+        assert await read(cluster, "a2", document_id) == "deleted"
+        assert answers_alone(cluster, "a3", document_id), "the other node is not slowed down"
+    await cluster.until(lambda: answers_alone(cluster, "a2", document_id), 10.0, "a2 is behind")
+
+
 @simulated()
 async def test_node_that_is_too_busy_for_its_timers_does_not_count_as_paused(cluster):
     document_id = await secret(cluster)

@@ -17,7 +17,8 @@ Rules
 4. A coordinator skips this node until the two are connected. So the repairs start again whenever a
    peer connects soon after a start or a pause.
 5. A peer that other nodes can reach, but this node cannot, skips this node in all its writes. So
-   all partitions are behind for as long as that lasts, and the repairs start afterwards.
+   all partitions are behind for as long as that lasts, and the repairs start afterwards. They also
+   start after a break that is too short to ask the other nodes, or that only the peer has noticed.
 6. The same holds while this node's disk is full, and after it has rejected a delete.
 7. Reads see only durable changes. So the replica steps aside during a long commit, which may have
    deletes that no coordinator has waited for, such as those of an erasure.
@@ -25,6 +26,7 @@ Rules
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
+from math import inf
 from typing import Final
 
 from kvnode.replica.pauses import RECONNECT_WINDOW_S
@@ -37,6 +39,8 @@ from kvnode.topology.ids import NodeId, PartitionId
 _INTERVAL_S: Final = 0.25
 #: Such a commit is noticed before a delete stops waiting for it (``PROBE_TIMEOUT_S``).
 _LONG_COMMIT_S: Final = 0.3
+#: During a longer break, this node learns whether the other nodes can still reach the peer.
+_SHORT_BREAK_S: Final = 1.0
 
 
 class CatchUp(ServiceBase):
@@ -65,6 +69,9 @@ class CatchUp(ServiceBase):
         #: that is too early to count.
         self._awaited: dict[NodeId, dict[PartitionId, int]] = {}
         self._rejoining_until_s = 0.0
+        #: For each peer, until when a new link means a short break. It is inf while the peer is
+        #: connected, because a link is replaced only if the peer has lost the old one.
+        self._short_break_until_s: dict[NodeId, float] = {}
 
     def start(self) -> None:
         """Assume that writes were missed. Call this just before the node connects to its peers."""
@@ -85,14 +92,19 @@ class CatchUp(ServiceBase):
         self._rejoining_until_s = self._clock.monotonic_with_suspend_s() + RECONNECT_WINDOW_S
         self._await_repairs(self._rings.partitions_of(self._node))
 
-    def peer_connection_changed(self, peer: NodeId, *, connected: bool) -> None:
-        """Update which partitions are behind, after a peer has connected or disconnected."""
+    def peer_connection_changed(self, peer: NodeId, *, connected: bool, was_idle: bool) -> None:
+        """Update which partitions are behind, after a peer has connected or disconnected.
+
+        ``was_idle`` means that the link was closed only because neither node needed it.
+        """
         if self._rings.region_of[peer] != self._region:
             return
-        owned = self._rings.partitions_of(self._node)
+        owned, now_s = self._rings.partitions_of(self._node), self._clock.monotonic_with_suspend_s()
+        was_short_break = not was_idle and now_s < self._short_break_until_s.get(peer, -inf)
+        self._short_break_until_s[peer] = inf if connected else now_s + _SHORT_BREAK_S
         if not connected:
             self._await_repairs(filter(self._is_cut_off, owned))
-        elif self._clock.monotonic_with_suspend_s() < self._rejoining_until_s:
+        elif was_short_break or now_s < self._rejoining_until_s:
             self._await_repairs(owned)
         else:
             self._update_behind()

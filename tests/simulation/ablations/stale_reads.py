@@ -68,6 +68,21 @@ def lost_peer_queried_only_later(self, peer):
     """A link that closes and soon reopens leaves a replica unaware of the deletes it has missed."""
 
 
+_SHORT_BREAK = partial(tests.test_node_confirms_its_reads_after_a_break_too_short_to_ask_others, 0)
+
+
+@ablation(_SERVED, partial(_SHORT_BREAK, is_noticed=True))
+def short_breaks_ignored(patch):
+    """A replica answers alone if its link reopens before it has heard from the other nodes."""
+    patch.setattr(catchup, "_SHORT_BREAK_S", 0.0)
+
+
+@ablation(_SERVED, partial(_SHORT_BREAK, is_noticed=False))
+def replaced_links_ignored(patch):
+    """A replica answers alone after a break that only the coordinator has noticed."""
+    patch.setattr(catchup, "inf", 0.0)
+
+
 @instead(CatchUp, "_is_cut_off", _FAST_PATH, _returns("cut off"))
 def network_partitions_ignored(self, partition):
     """A node that was cut off answers alone as soon as the network heals."""

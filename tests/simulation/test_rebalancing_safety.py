@@ -15,6 +15,7 @@ from kvnode.storage.keys import idempotency_vote_key, key_vote_key, record_key
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import HintSettings
+from tests.simulation.catching_up import staying_behind
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import REGION, settings_of
 from tests.simulation.convergence import hints
@@ -70,6 +71,7 @@ async def _unconnected(cluster, name, *others):
     )
 
 
+@staying_behind
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
 async def test_write_in_flight_during_a_phase_change_reaches_the_new_replica(cluster):
     """The write reaches its only replica after LEVEL starts. An immediate repair would miss it."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from itertools import combinations
 from random import Random
 from unittest.mock import patch
 
@@ -334,13 +335,15 @@ async def test_erasure_before_a_restore_does_not_vouch_for_a_document_from_a_fas
     plan_recovery(cluster, followed.watch, erasures=[PendingErasure("", "anna")])
 
 
-@simulated(
+with_reused_keys = simulated(
     replace(
         settings_of(1, copies=1, partitions=1), documents=DocumentSettings(reuse_deleted_keys=True)
     )
 )
-async def test_run_beside_an_emptied_cluster_keeps_a_key_that_was_set_during_an_update(cluster):
-    """Regression: the index still had the key's tombstone, whose absence passed for a purge."""
+
+
+async def follow_a_key_that_is_set_during_an_update(cluster):
+    """Leave both a key's tombstone and its next document in the backup's index."""
     followed, finish = await follow(cluster), BackupComparison._back_up_missed_generations
     key_id, quorums = id_of_key("k"), redis_quorums(cluster.settings)
     await cluster.put("a1", "k", "first", quorums)
@@ -354,7 +357,26 @@ async def test_run_beside_an_emptied_cluster_keeps_a_key_that_was_set_during_an_
     with patch.object(BackupComparison, "_back_up_missed_generations", put_and_finish):
         await cluster.create("a1", "makes the next update compare the partition")
         await cluster.until(lambda: key_id in followed.watch.copies, 5, "the put is not saved")
+    return followed
+
+
+@with_reused_keys
+async def test_run_beside_an_emptied_cluster_keeps_a_key_that_was_set_during_an_update(cluster):
+    """Regression: the index still had the key's tombstone, whose absence passed for a purge."""
+    followed = await follow_a_key_that_is_set_during_an_update(cluster)
     plan_recovery(cluster, followed.watch, ordinary_run_count=2)
+
+
+@with_reused_keys
+async def test_salvage_restores_a_key_whose_old_tombstone_left_the_index(cluster):
+    with patch.object(Follower, "_is_clean_up_due", return_value=False):
+        followed = await follow_a_key_that_is_set_during_an_update(cluster)
+        await followed.save("anna")
+    followed.host.kill()
+    names = [name for name in damage.listed_files(followed.target.files) if ".jsonl" in name]
+    for chosen in (*combinations(names, 1), *combinations(names, 2)):
+        damage.judge_damage(followed.watch, chosen, Random(0), cluster.met)
+    assert cluster.met[damage.SALVAGES]
 
 
 @pytest.mark.slow

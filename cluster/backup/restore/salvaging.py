@@ -7,7 +7,8 @@ Rules
 1. A line with content is *withheld* if a damaged file may have had a later line with its id, and no
    intact file has a line after that one. A line without content reveals nothing, so it stays.
 2. An index entry lists its whole tree range. So a data file has changed exactly the ids in which
-   its index differs from those of the earlier layers.
+   its index differs from those of the earlier layers. But a tombstone leaves the index without a
+   line, so that is no change. Its key may have a live document by then.
 3. If any of those indexes is damaged too, the file may have changed every id in its partitions.
 4. An intact data file needs no index, so a damaged index alone withholds nothing.
 """
@@ -18,11 +19,11 @@ from dataclasses import dataclass
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.format.index import Index
+from cluster.backup.format.index import ERASED_IDS_FAMILY, Index
 from cluster.backup.format.manifest import BackupLayer, LayerPart, Manifest
 from cluster.backup.format.reading import Backup, document_id_of
 from cluster.backup.storage.backends import BackupError
-from kvnode.views.backup import DELETED, BackupLine
+from kvnode.views.backup import DELETED, BackupLine, MerkleTreeRange
 from kvnode.views.formatting import format_count
 
 
@@ -176,7 +177,14 @@ def _compare_indexes(
     ranges = Index(backup.storage, [own]).record_digests_by_tree_range(partitions)
     for tree_range, records in ranges.items():
         old = before.records(tree_range)
-        changed.update(key for key, _ in records.items() ^ old.items())
+        written = {key for key, _ in records.items() - old.items()}
+        changed |= written
+        if not _lists_tombstones(tree_range):
+            changed |= old.keys() - records.keys()
         if tree_range.family < DELETED:
-            live.update(key for key, _ in records.items() - old.items())
+            live |= written
     return changed, live
+
+
+def _lists_tombstones(tree_range: MerkleTreeRange) -> bool:
+    return tree_range.family in (DELETED, ERASED_IDS_FAMILY)

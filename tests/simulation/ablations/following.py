@@ -631,6 +631,16 @@ def salvage_only_skips_the_damaged_file(*_):
     """The file's tombstones are lost, so earlier layers bring their documents back."""
 
 
+@instead(
+    salvaging,
+    "_lists_tombstones",
+    "I112: ",
+    run_test(scenarios.test_salvage_restores_a_key_whose_old_tombstone_left_the_index),
+)
+def salvage_takes_a_dropped_tombstone_for_a_change(*_):
+    return False
+
+
 @instead(startup, "check_key", "I113: ", _DAMAGE)
 def verification_ignores_the_secret(original, *arguments):
     """A recovery key passes if it decrypts."""

@@ -78,7 +78,7 @@ class Changes(Trouble):
             layout = start_layout_change(
                 layouts.own_region_layout, add=joining, remove=remove, weights=weights
             )
-            layouts.begin_layout_change(layout)
+            first.process.call(layouts.begin_layout_change, layout)
         except (AdminRequestRefused, ValueError):
             return False
         cluster.note(f"owners in {region} change: +{add} -{remove} {weights}")
@@ -137,7 +137,7 @@ class Raises(Changes):
                 layouts = first.serving.layouts
                 with suppress(AdminRequestRefused, ValueError):
                     layout = start_raising_copies(layouts.own_region_layout, wanted)
-                    layouts.begin_layout_change(layout)
+                    first.process.call(layouts.begin_layout_change, layout)
                     cluster.note(f"region {region} goes to {wanted} copies")
 
 

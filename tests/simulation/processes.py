@@ -60,6 +60,10 @@ class Process:
     def __str__(self):
         return self.shown
 
+    def call(self, function, *arguments):
+        """Call a function as this process, so that the timers which it starts end with it."""
+        return self.context.copy().run(function, *arguments)
+
     def withholds(self, handle):
         """Whether a due callback must not run now. If so, the process keeps it."""
         if self.running:

@@ -100,7 +100,8 @@ def tell_replaced(cluster, name, via):
     """Announce the address of node ``name`` through node ``via``, as ``stele replace`` does."""
     own = cluster.nodes[name].own
     at = NodeAddress(own.host, own.http_port, own.rpc_port, own.ops_port)
-    cluster.nodes[via].serving.access_sync.set_node_address(name, at)
+    machine = cluster.nodes[via]
+    machine.process.call(machine.serving.access_sync.set_node_address, name, at)
 
 
 class Returns(Trouble):

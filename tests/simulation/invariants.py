@@ -188,6 +188,8 @@ class DiskWatch:
         self._created_ms = {}
         #: For each create that has lost a conflict on some disk, the record that replaced it.
         self._displaced_by = {}
+        #: By id, the creates in outboxes. Some of them were never committed as a record.
+        self._logged_creates = {}
         #: What a former owner had before it erased a record, by disk, id and erased record. Every
         #: replica does that by itself, for a TTL, a recovery window or an order, so only the
         #: earlier record must be handed over.
@@ -403,8 +405,21 @@ class DiskWatch:
             # It was deleted once more, or created again, in the same batch.
             self._purged(disk, document_id)
         # Otherwise it had expired, and was then deleted or created again.
-        elif not (self._expired(disk, old) or self._is_stale_copy(disk, document_id, old)):
+        elif not (
+            self._expired(disk, old)
+            or self._is_stale_copy(disk, document_id, old)
+            or self._is_two_merges(document_id, old, new)
+        ):
             self._violated("I5", f"{disk.name} forgot {describe(old)}", document_id)
+
+    def _is_two_merges(self, document_id, old, new):
+        """Whether ``old`` can have lost to a stored rival, which ``new`` replaced in that batch.
+
+        The merge of a key's records is not associative (``kvnode.model.record``, rule 7).
+        """
+        parts = *self.stored_s.get(document_id, ()), *self._logged_creates.get(document_id, ())
+        rivals = (Record(part) for part in parts if not isinstance(part, Tombstone))
+        return any(merge(one, old) is one and supersedes(new, one) for one in rivals)
 
     def _is_own_erasure(self, document_id, old, new):
         """Whether every replica that has ``old`` erases it by itself, as this one has."""
@@ -463,6 +478,8 @@ class DiskWatch:
         encoded = value[ENTRY_ROW.size :] or changes.get(key, disk.values.get(key))
         # None: the document has ended, and is stored nowhere.
         record = readable(document_id, encoded)
+        if record and record.create:
+            self._logged_creates.setdefault(document_id, []).append(record.create)
         for region in self._rings.other_regions(NodeId(disk.name)):
             untold = self._untold.setdefault((disk.name, region), [])
             untold.append((appended_at_ms, document_id, record))

@@ -73,7 +73,8 @@ def judge_damage(watch, names, chance, met):
     }
     intact, left = _newest_lines(files, ()), _newest_lines(files, names)
     for key, content in restored.items():
-        if intact[key][1].get("content") != content or intact[key][0] in names:
+        # A damaged file may only repeat a line that an intact file has too.
+        if intact[key][1].get("content") != content or intact[key][1] != left[key][1]:
             watch.violated("I112", f"without {names}, {key} comes back as {content!r}")
     losses = salvaging.losses_of(backup) or salvaging.Losses({}, 0, 0)
     withheld = {key for key, (_, line) in left.items() if "content" in line} - restored.keys()

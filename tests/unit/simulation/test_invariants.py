@@ -294,6 +294,14 @@ def test_exemption_is_counted_and_hides_no_fault(disks, history, exemption, inva
     assert disks.verdicts == {invariant if is_fault else exemption}
 
 
+@pytest.mark.parametrize(("rival_ends_s", "verdicts"), [(3, set()), (5, {"I5"})])
+def test_one_batch_may_hold_a_rival_and_its_successor(disks, rival_ends_s, verdicts):
+    disks.log(value(1, expires_at_ms=ms(rival_ends_s)))
+    disks.store(RIVAL, disks.b[0])
+    disks.store(value(4), disks.b[0])
+    assert disks.verdicts == verdicts
+
+
 @pytest.mark.parametrize(("named", "verdicts"), [(VALUE, set()), (None, {"I45"})])
 def test_replay_must_name_the_document_that_it_erases(disks, named, verdicts):
     disks.store(deleted(named, 50, erased=True))

@@ -13,7 +13,7 @@ from cluster.backup.writer.comparing import BackupComparison
 from cluster.backup.writer.following import Follower, FollowingRefused
 from docservice.operations.keys import redis_quorums
 from kvnode.services.backup.followed import FollowedBackup
-from kvnode.topology.settings import DocumentSettings
+from kvnode.topology.settings import DocumentSettings, LifecycleSettings
 from tests.simulation.checker.followed import BackupWatch
 from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import HOUR_S, YEAR_S, jump
@@ -84,6 +84,20 @@ async def test_no_run_beside_a_lost_cluster_undoes_an_erasure(cluster, is_rolled
     await followed.save("bob")
     await followed.erase("anna")
     plan_recovery(cluster, followed.watch, images, ordinary_run_count=3)
+
+
+_QUICK_PURGES = LifecycleSettings(tombstone_retention_s=2, purge_bucket_s=0.5, sweep_interval_s=0.5)
+
+
+@simulated(settings_of(1, copies=1, partitions=1, lifecycle=_QUICK_PURGES))
+async def test_run_takes_no_rollback_for_a_purge(cluster):
+    followed = await follow(cluster)
+    await cluster.delete("a1", await followed.save("anna"))
+    disk = cluster.nodes["a1"].disk
+    await cluster.until(lambda: not disk.record_count(), 30, "the tombstone is not purged")
+    images = {"a1": disk.image()}
+    await followed.save("bob")
+    plan_recovery(cluster, followed.watch, images, ordinary_run_count=2)
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])

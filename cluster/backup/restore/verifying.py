@@ -114,7 +114,7 @@ async def compare_with_cluster(
             if len(differences.first) < _LISTED_MISSING_IDS_MAX:
                 differences.first.append(line.id)
 
-    facts = await compare_history(nodes, manifest)
+    facts = history = await compare_history(nodes, manifest)
     for first in range(0, manifest.partitions, _PARTITIONS_PER_COMPARISON):
         partitions = range(first, min(first + _PARTITIONS_PER_COMPARISON, manifest.partitions))
         while True:
@@ -122,7 +122,8 @@ async def compare_with_cluster(
             try:
                 if indexed is not manifest:
                     index, indexed = index.with_layers(manifest.layers), manifest
-                comparison = BackupComparison(nodes, Baseline(index), partitions, count_difference)
+                baseline = Baseline(index, history=history)
+                comparison = BackupComparison(nodes, baseline, partitions, count_difference)
                 facts += await comparison.run()
                 break
             except (BackupError, OSError):

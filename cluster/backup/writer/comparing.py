@@ -29,9 +29,10 @@ Rules for records that have left the cluster
 4. The backup may have a record that a majority of the replicas in every region lacks. Either the
    cluster lost the record, for example because disks were restored from old copies, or the record
    was deleted and its tombstone purged. A live document counts as *lost* if the replicas have
-   purged no tombstone since the backup, because a purge then cannot explain its absence. A lost
-   document stays in the backup. For a purged document, the backup gets a line marked ``purged``.
-   The index lists expired documents until their bucket ends, and those are not lost.
+   purged no tombstone since the backup, because a purge then cannot explain its absence. It also
+   counts as lost if the cluster is known to be behind, because the backup may have its only copy. A
+   lost document stays in the backup. For a purged document, the backup gets a line marked
+   ``purged``. The index lists expired documents until their bucket ends, and those are not lost.
 5. A delete is *missing* if no node or hint has its tombstone, although that is not due for purging.
    Such a tombstone stays in the backup too. A node may be cut off from the replica that has a
    record, so every replica is queried before a delete or a key's newest document counts as missing.
@@ -102,6 +103,8 @@ class Baseline(msgspec.Struct, frozen=True):
     #: False if a commit number has shown that the cluster is current
     #: (``cluster.backup.writer.lineage``).
     may_be_rolled_back: bool = True
+    #: What ``compare_history`` has found.
+    history: Facts = Facts()
     #: What a follower's earlier updates have learned.
     known: Mapping[int, KnownPartition] = {}
     #: The backup probably has all tombstones from before this time; 0 if that is unknown.
@@ -432,7 +435,8 @@ class BackupComparison:
         absent: set[bytes] = set()
         for (node, alive_ms), ids in queries.items():
             with self._queries.catch_failure(node):
-                absent |= await self._back_up_newest_records(node, ids, alive_ms)
+                missing = await self._back_up_newest_records(node, ids, alive_ms)
+                (self._lost_ids if alive_ms and self._is_behind() else absent).update(missing)
         for document_id, ranges in old_ranges_by_id.items():
             if document_id in absent and any(map(self._is_purged_in_future, ranges)):
                 self._absent_tombstones.add(document_id)
@@ -443,6 +447,10 @@ class BackupComparison:
             if bucket.family == EXPIRING and start_ms <= self._info.confirmed_now_ms:
                 lost = sorted(self._lost_ids.intersection(lacking))
                 self._lost_ids.difference_update(self.working.remove_expired(bucket, lost))
+
+    def _is_behind(self) -> bool:
+        history = self._baseline.history
+        return history.has_older_commit or history.has_lost_configuration
 
     def _is_purged_in_future(self, tree_range: MerkleTreeRange) -> bool:
         start_ms = tree_range.first_leaf_or_bucket * self._info.bucket_ms

@@ -75,7 +75,8 @@ async def take_backup(
         info, started_ms = nodes.cluster_info, now_ms()
         new = NewLayer(target, nodes, started_ms, plaintext_intended=plaintext_intended)
         new.facts += history
-        baseline = Baseline(target.index, is_followed=bool(target.manifest.following))
+        is_followed = bool(target.manifest.following)
+        baseline = Baseline(target.index, is_followed=is_followed, history=history)
         everything, size = range(info.partitions), partitions_per_group(info)
         await new.copy(baseline, everything, size, is_resumable=True, report=report)
         target.commit(new.finish(now_ms()))

@@ -626,6 +626,16 @@ def host_keeps_serving_once_its_target_is_back(*_):
     """Only a start checks the backup."""
 
 
+@instead(
+    BackupComparison,
+    "_is_behind",
+    "I104: ",
+    run_test(scenarios.test_run_takes_no_rollback_for_a_purge),
+)
+def run_takes_a_rollback_for_a_purge(*_):
+    return False
+
+
 @instead(salvaging._Gap, "may_override", "I112: ", _DAMAGE)
 def salvage_only_skips_the_damaged_file(*_):
     """The file's tombstones are lost, so earlier layers bring their documents back."""

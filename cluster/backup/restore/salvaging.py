@@ -13,17 +13,24 @@ Rules
 4. An intact data file needs no index, so a damaged index alone withholds nothing.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.format.index import ERASED_IDS_FAMILY, Index
+from cluster.backup.format.generations import record_from_summary
+from cluster.backup.format.index import (
+    ERASED_IDS_FAMILY,
+    KEY_SUMMARIES_FAMILY,
+    Index,
+    RecordDigests,
+)
 from cluster.backup.format.manifest import BackupLayer, LayerPart, Manifest
 from cluster.backup.format.reading import Backup, document_id_of
 from cluster.backup.storage.backends import BackupError
-from kvnode.views.backup import DELETED, BackupLine, MerkleTreeRange
+from kvnode.views.backup import DELETED, EXPIRING, LASTING, BackupLine, MerkleTreeRange
 from kvnode.views.formatting import format_count
 
 
@@ -173,17 +180,30 @@ def _compare_indexes(
     backup: Backup, earlier: Sequence[BackupLayer], own: BackupLayer, partitions: range
 ) -> tuple[set[bytes], set[bytes]]:
     """Return the ids that a layer has changed (rule 2), and the live ones among them."""
-    before, changed, live = Index(backup.storage, earlier), set[bytes](), set[bytes]()
+    before, changed = Index(backup.storage, earlier), set[bytes]()
+    written: defaultdict[int, RecordDigests] = defaultdict(dict)
     ranges = Index(backup.storage, [own]).record_digests_by_tree_range(partitions)
     for tree_range, records in ranges.items():
         old = before.records(tree_range)
-        written = {key for key, _ in records.items() - old.items()}
-        changed |= written
+        written[tree_range.family].update(records.items() - old.items())
         if not _lists_tombstones(tree_range):
             changed |= old.keys() - records.keys()
-        if tree_range.family < DELETED:
-            live |= written
-    return changed, live
+    return changed.union(*written.values()), _live_ids(written)
+
+
+def _live_ids(written: Mapping[int, RecordDigests]) -> set[bytes]:
+    """Return the ids that a layer leaves live, given its new index entries by family.
+
+    An incomplete update lists an id both as live and as deleted. The tombstone is then the newer
+    record, unless a key's summary shows that it was set again.
+    """
+    set_again = {
+        key
+        for key, summary in written.get(KEY_SUMMARIES_FAMILY, {}).items()
+        if record_from_summary(summary).tombstone is None
+    }
+    listed = {*written.get(LASTING, ()), *written.get(EXPIRING, ())}
+    return listed - ({*written.get(DELETED, ())} - set_again)
 
 
 def _lists_tombstones(tree_range: MerkleTreeRange) -> bool:

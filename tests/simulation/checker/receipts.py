@@ -27,6 +27,7 @@ from math import inf
 
 import msgspec
 
+from kvnode.model.attributes import StoredAttributes
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create, Tombstone
 from kvnode.rpc.operations import Op
@@ -101,6 +102,8 @@ class ReceiptWatch:
         self._set_deletes = []
         #: The time and the request of each search with which an erasure has started.
         self._searches = []
+        #: The time and the order of each final search, which a poll can start much later.
+        self._final_searches = []
         #: By id, when a receipt that covers a document was first complete.
         self.erased_s = {}
         #: By id, when an erasure first reported a document as unreadable, or found nothing.
@@ -127,14 +130,18 @@ class ReceiptWatch:
         self._watch_searches(node)
 
     def _watch_searches(self, node):
-        search = node.erasures.search
+        search, search_finally = node.erasures.search, node.erasures.search_finally
 
         def watched(request, timeout_s, *, is_dry_run=False):
             if not is_dry_run:
                 self._searches.append((self._cluster.now_s(), request))
             return search(request, timeout_s, is_dry_run=is_dry_run)
 
-        node.erasures.search = watched
+        def watched_finally(order, *arguments):
+            self._final_searches.append((self._cluster.now_s(), order))
+            return search_finally(order, *arguments)
+
+        node.erasures.search, node.erasures.search_finally = watched, watched_finally
 
     def _watch_reports(self, node):
         summarize = node.erasures._summarize
@@ -276,15 +283,15 @@ class ReceiptWatch:
     def first_searched_s(self, secret):
         """Return when an erasure first started to search for a secret that existed by then."""
         label = self._cluster.labels.by_content[secret.create.content]
-        return min(
-            (
-                at_s
-                for at_s, request in self._searches
-                if label.is_selected_by(request.tenant, request.subject_hash)
-                and at_s + _SEARCH_S_MAX >= secret.create.invoked_s
-            ),
-            default=inf,
-        )
+        attributes = StoredAttributes(tenant=label.tenant, subjects=label.subject_hashes)
+        times_s = [at_s for at_s, order in self._final_searches if order.concerns(attributes)]
+        times_s += [
+            at_s
+            for at_s, request in self._searches
+            if label.is_selected_by(request.tenant, request.subject_hash)
+        ]
+        since_s = secret.create.invoked_s - _SEARCH_S_MAX
+        return min((at_s for at_s in times_s if at_s >= since_s), default=inf)
 
     def first_erased_by_id_s(self, document_id):
         pages_s = (op.invoked_s for op in self._set_deletes if op.document_id == document_id)

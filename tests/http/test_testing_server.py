@@ -33,14 +33,15 @@ def test_advancing_the_test_server_clock_expires_documents_but_not_tokens():
 
 async def test_multiple_test_servers_are_independent():
     """They also work in programs with their own event loop, and leave nothing behind."""
-    before = threading.active_count()
+    before = {*threading.enumerate()}
     with stele.testing.server() as one, stele.testing.server() as other:
         async with stele.AsyncClient(one) as client, stele.AsyncClient(other) as elsewhere:
             made = await asyncio.gather(*(client.create(f"{number}") for number in range(20)))
             assert len({document.id for document in made}) == 20
             with pytest.raises(stele.NotFound):
                 await elsewhere.get(made[0].id)
-    assert threading.active_count() == before
+    # A thread of an earlier test may have ended meanwhile.
+    assert {*threading.enumerate()} <= before
 
 
 def test_secure_test_server_requires_a_token():

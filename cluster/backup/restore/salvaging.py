@@ -194,8 +194,8 @@ def _compare_indexes(
 def _live_ids(written: Mapping[int, RecordDigests]) -> set[bytes]:
     """Return the ids that a layer leaves live, given its new index entries by family.
 
-    An incomplete update lists an id both as live and as deleted. The tombstone is then the newer
-    record, unless a key's summary shows that it was set again.
+    After an incomplete update, an id may be listed both as live and as deleted. The tombstone is
+    then the newer record, unless a key's summary shows that it was set again.
     """
     set_again = {
         key

@@ -73,7 +73,7 @@ def judge_damage(watch, names, chance, met):
     }
     intact, left = _newest_lines(files, ()), _newest_lines(files, names)
     for key, content in restored.items():
-        # A damaged file may only repeat a line that an intact file has too.
+        # The newest line may be in a damaged file, as long as an intact file has the same one.
         if intact[key][1].get("content") != content or intact[key][1] != left[key][1]:
             watch.violated("I112", f"without {names}, {key} comes back as {content!r}")
     losses = salvaging.losses_of(backup) or salvaging.Losses({}, 0, 0)

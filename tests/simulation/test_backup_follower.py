@@ -28,7 +28,7 @@ from kvnode.views.backup import RootsRequest, encode_last_backup_time
 from kvnode.views.follower import BACKUP_LAG_WARNING_S
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
-from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
+from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, SHORT, Key
 from tests.simulation.support.backups import (
     backed_up,
     copy_disks,
@@ -484,6 +484,23 @@ async def test_ordinary_run_after_a_restore_misses_no_expired_document(cluster, 
     differences = await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))
     await backed_up(cluster, rig.path)
     assert (differences.verdict, read_manifest(rig.path).layers[-1].lost) == (Verdict(), 0)
+
+
+@simulated(SHORT)
+async def test_verify_takes_no_rollback_for_a_purge(cluster, tmp_path):
+    rig, _ = await following(cluster, tmp_path)
+    old = copy_disks(cluster)
+    await Key(cluster, "lost").create()
+    await rig.update()
+    await replace_disks(cluster, old)
+    # Only the purge of a tombstone that is newer than the backup could explain an absence.
+    key = Key(cluster, "purged")
+    await key.create()
+    await key.delete()
+    disk = cluster.nodes["a1"].disk
+    await cluster.until(lambda: disk.record_count() == 1, 300, "the tombstone is not purged")
+    differences = await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))
+    assert (differences.verdict.lost_documents, differences.purged) == (1, 0)
 
 
 @simulated(SETTINGS)

@@ -49,7 +49,7 @@ FindingCode = Literal[
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log", "access-log-off", "credentials-unread", "token-expired",
     "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
-    "backup-ahead", "slow",
+    "backup-ahead", "slow", "token-tenants",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -340,6 +340,21 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             cause=(
                 "A client has sent an expired token within the last day. The finding ends when a "
                 "newer token of the same name has taken its place, or when it is revoked."
+            ),
+            degrades_cluster=False,
+        ),
+        "token-tenants": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"is valid for several tenants: {format_values(v['others'])}",
+            advice=lambda v: (
+                "issue a token under another name for each tenant that you need, switch the "
+                f"applications over, and run `stele token revoke {first_value(v['arguments'])}`"
+            ),
+            cause=(
+                "Tokens of one name were issued for different tenants. An application that was "
+                "switched from one to another neither finds nor erases its earlier documents, "
+                "although its erasures succeed. Repeat those erasures with `stele erase --tenant`. "
+                "`stele token renew` never changes the tenant."
             ),
             degrades_cluster=False,
         ),

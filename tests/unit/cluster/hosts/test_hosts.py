@@ -322,6 +322,12 @@ def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatc
     assert out.count(f"ExecStartPre=+mountpoint {tmp_path}/a1-2\n") == out.count("mountpoint") == 1
 
 
+def test_systemd_unit_changes_the_owner_of_no_link_target(capsys):
+    """The service owns the directory, and could put a link to any file there."""
+    lines = [line for line in stele(capsys, "unit")[0].splitlines() if "=+chown" in line]
+    assert lines == ["ExecStartPre=+chown -h stele: /etc/stele /etc/stele/node.stele"]
+
+
 def test_systemd_unit_loads_the_credential_that_the_node_file_names(prod, tmp_path, capsys):
     file = tmp_path / "stele" / "node.stele"
     file.parent.mkdir()

@@ -13,6 +13,7 @@
     recovery/      recovers the documents that were deleted in a period
     key_sources.py finds the node keys for an audit
     key_lists.py   creates and changes a list of node keys
+    token_files.py the files from which applications read their tokens
 
 Invariant: nodes import nothing from this package. ``kvnode.config`` defines the files that nodes
 read, and ``kvnode.views`` defines their responses to operators.

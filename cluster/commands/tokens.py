@@ -1,19 +1,24 @@
 """Commands that control access to a secure cluster: ``operator``, ``token`` and ``tenant``."""
 
+from pathlib import Path
 from typing import Annotated, TypeVar
 
 import typer
 from msgspec.structs import astuple
 
+from cluster import token_files
+from cluster.admin.api import RequestRejected
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.files import ClusterFiles
+from cluster.hosts.rotation_status import tenants_by_token_name
 from cluster.terminal import print_stderr
 from kvnode.security.identity import operator_revocation_key
 from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS, Scope
 from kvnode.views import routes
+from kvnode.views.formatting import format_list, format_tenant
 from kvnode.views.nodes import Quota, TokensAndQuotasView
 from kvnode.views.routes import Request
 
@@ -58,6 +63,15 @@ def new_token(
     days: Annotated[
         float, typer.Option(help="Days until the token expires (at most 400).")
     ] = TOKEN_LIFETIME_DEFAULT_DAYS,
+    file: Annotated[
+        Path | None,
+        typer.Option(
+            "--file",
+            metavar="FILE",
+            readable=False,
+            help="Write the token to this file instead, for `stele token renew`.",
+        ),
+    ] = None,
 ) -> None:
     """Issue a token and print it. It cannot be shown again."""
     try:
@@ -66,13 +80,68 @@ def new_token(
         raise UsageError(f"--allow {allow}: {error}. The scopes are {', '.join(Scope)}.") from None
     if days <= 0:
         raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
-    _require_secure_cluster(call)
+    issued = _send_token_or_quota_request(call, routes.TOKENS()).issued
+    now_s = _fetch_time_s(call)
     token = call.cluster.send_to_any(routes.new_token_request(name, scopes, tenant, days))
     if not call.is_json:
         tenant_note = f" for tenant {tenant}" if tenant else ""
         granted = ", ".join(scopes) + tenant_note
         print_stderr(f"the token of {name} grants {granted} until {token.expires_at}")
-    call.write(token, token.token)
+    tenants = tenants_by_token_name(issued, now_s).get(name, ())
+    if others := [old for old in tenants if old != tenant]:
+        call.warn(
+            f"stele: {name} also has a valid token of {format_list([*map(format_tenant, others)])}"
+            ", whose documents the new token neither finds nor erases. To replace that token, use "
+            "`stele token renew FILE`."
+        )
+    if file is None:
+        call.write(token, token.token)
+        return
+    token_files.write_token(file, token.token)
+    call.print_final_result({"file": str(file), "name": name, "expires_at": token.expires_at})
+
+
+def renew_tokens(
+    call: Invocation,
+    paths: Annotated[
+        list[Path],
+        typer.Argument(
+            metavar="FILE...", readable=False, help="A token's file, or a directory of such files."
+        ),
+    ],
+    if_due: Annotated[
+        bool,
+        typer.Option("--if-due", help="Skip tokens with over two thirds of their lifetime left."),
+    ] = False,
+) -> None:
+    """Replace the token in each file with a new one that grants the same.
+
+    The new token has the same name, tenant, scopes and lifetime. The file is replaced atomically,
+    and keeps its owner and permissions. The old token stays valid until it expires. An expired
+    token is renewed, but a revoked one is not. Exits with code 1 if a file was not renewed.
+    """
+    now_s = _fetch_time_s(call)
+    renewed, skipped, failed = list[str](), list[str](), dict[str, str]()
+    for file in token_files.find_files(paths):
+        try:
+            old = token_files.read_token(file)
+            if if_due and not token_files.is_due(old, now_s):
+                skipped.append(str(file))
+                continue
+            new = call.cluster.send_to_any(routes.RENEW_TOKEN(body={"token": old}))
+            token_files.write_token(file, new.token)
+        except (OSError, UsageError, RequestRejected) as error:
+            reason = str(getattr(error, "strerror", None) or error).rstrip(".")
+            failed[str(file)] = reason
+            call.warn(
+                f"stele: {file} was not renewed: {reason}. Fix or remove the file, or replace its "
+                "token with `stele token new NAME --file FILE`."
+            )
+        else:
+            renewed.append(str(file))
+            call.report(f"{file} has a new token of {new.name}, valid until {new.expires_at}")
+    result = {"renewed": renewed, "skipped": skipped, "failed": failed}
+    call.print_final_result(result, exit_code=bool(failed))
 
 
 def list_tokens(call: Invocation) -> None:
@@ -120,6 +189,11 @@ def _send_token_or_quota_request(call: Invocation, request: Request[_Response]) 
     """Send a request about tokens or tenants. Raises UsageError if the cluster is not secure."""
     _require_secure_cluster(call)
     return call.cluster.send_to_any(request)
+
+
+def _fetch_time_s(call: Invocation) -> float:
+    """Return the time by which the nodes judge tokens."""
+    return _send_token_or_quota_request(call, routes.CLOCK()).now_ms / 1000
 
 
 def _require_secure_cluster(call: Invocation) -> None:

@@ -3,21 +3,29 @@
 import shlex
 import ssl
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from pathlib import Path
 
 from cluster.admin import api, discovery
 from cluster.admin.api import NoResponse
-from cluster.admin.cluster import Cluster, map_in_threads
+from cluster.admin.cluster import Cluster, ClusterUnreachable, map_in_threads
 from cluster.admin.operator_file import OperatorFile
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
 from kvnode.security.trust import Stage, newest_authority_fingerprint
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
-from kvnode.views.credentials import CredentialsView, OperatorFileUse, TokenUse, tokens_in_use
+from kvnode.views.credentials import (
+    COMMAND_TOKEN_NAME,
+    CredentialsView,
+    OperatorFileUse,
+    TokenUse,
+    tokens_in_use,
+)
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.formatting import format_duration
+from kvnode.views.nodes import IssuedTokensSummary
 
 #: Each process's report, or the reason why there is none.
 Reports = Mapping[str, CredentialsView | NoResponse]
@@ -110,6 +118,32 @@ def expiring_token_findings(reports: Reports) -> Iterator[Finding]:
             )
 
 
+def tenants_by_token_name(
+    issued: Iterable[IssuedTokensSummary], now_s: float
+) -> dict[str, list[str]]:
+    """Return the tenants for which each name has a valid token."""
+    tenants: dict[str, list[str]] = {}
+    for token in issued:
+        is_valid = datetime.fromisoformat(token.expires_at).timestamp() > now_s
+        if is_valid and token.name != COMMAND_TOKEN_NAME:
+            tenants.setdefault(token.name, []).append(token.tenant)
+    return tenants
+
+
+def _mixed_tenant_findings(
+    cluster: Cluster, nodes: Sequence[NodeSettings], now_s: float
+) -> Iterator[Finding]:
+    try:
+        issued = cluster.send_to_any(routes.TOKENS(), nodes).issued if nodes else []
+    except ClusterUnreachable:
+        yield make_finding("credentials-unread", *(node.id for node in nodes))
+        return
+    for name, tenants in tenants_by_token_name(issued, now_s).items():
+        if len(tenants) > 1:
+            others = [tenant or "_default" for tenant in tenants]
+            yield make_finding("token-tenants", f"token {name}", others=others, arguments=name)
+
+
 def token_arguments(use: TokenUse) -> str:
     """Return the arguments of ``stele token new`` that replace a token."""
     tenant = ["--tenant", use.tenant] if use.tenant else []
@@ -145,6 +179,8 @@ def credentials_findings(
         yield expiring
     yield from expiring_operator_file_findings(files.operator_file(), reports)
     yield from expiring_token_findings(reports)
+    readable = [node for node in responding if isinstance(reports[node.id], CredentialsView)]
+    yield from _mixed_tenant_findings(cluster, readable, time.time())
     own, views = files.operator_bundle(), received_views(reports)
     stage = max([own.stage, *(view.stage for view in views)], key=lambda stage: stage.number)
     if stage.is_rotating:

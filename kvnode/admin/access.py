@@ -22,6 +22,7 @@ from kvnode.security.tokens import (
     TOKEN_LIFETIME_MAX_S,
     Grant,
     Scope,
+    TokenRejected,
 )
 from kvnode.state.registry_kinds import RegistryEntry
 from kvnode.views import routes
@@ -49,6 +50,12 @@ class _TokenRequest(msgspec.Struct, forbid_unknown_fields=True):
     lifetime_days: float = msgspec.field(default=TOKEN_LIFETIME_DEFAULT_DAYS, name="days")
 
 
+class _RenewalRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of ``POST /admin/token-renewals``."""
+
+    token: str
+
+
 class _QuotaRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The body of ``POST /admin/tenants/NAME``: a tenant's rate limits (0 = unlimited)."""
 
@@ -72,6 +79,12 @@ def access_routes(node: Node) -> Sequence[Route]:
         *(tls_routes if node.certificates else []),
         Route(
             routes.ISSUE_TOKEN, partial(issue_token, node), _TokenRequest, needs_operator_grant=True
+        ),
+        Route(
+            routes.RENEW_TOKEN,
+            partial(renew_token, node),
+            _RenewalRequest,
+            needs_operator_grant=True,
         ),
         Route(routes.TOKENS, partial(report_tokens_and_quotas, node)),
         Route(routes.REVOKE_TOKENS, partial(revoke_tokens, node)),
@@ -113,19 +126,51 @@ def issue_token(node: Node, request: _TokenRequest, operator: Grant | None = Non
     Raises MalformedAdminRequest or AdminRequestRefused.
     """
     _require_secure_cluster(node)
-    now_s = node.access_sync.now_s
     if not 0 < request.lifetime_days <= _TOKEN_LIFETIME_DAYS_MAX:
         raise MalformedAdminRequest(
             f"invalid token lifetime of {request.lifetime_days:g} days; use a positive number up "
             f"to {_TOKEN_LIFETIME_DAYS_MAX}"
         )
+    return _sign_and_record(node, request, int(request.lifetime_days * _DAY_S), operator)
+
+
+def renew_token(node: Node, request: _RenewalRequest, operator: Grant | None = None) -> IssuedToken:
+    """Issue a token with the name, tenant, scopes and lifetime of an earlier one.
+
+    The earlier token may have expired. Raises MalformedAdminRequest or AdminRequestRefused.
+    """
+    _require_secure_cluster(node)
+    try:
+        old = node.token_signer.read_own_token(request.token)
+    except TokenRejected as error:
+        reason = str(error)
+        raise MalformedAdminRequest(reason[0].lower() + reason[1:].rstrip(".")) from error
+    now_s = node.access_sync.now_s
+    if old.is_self_renewing or old.name == COMMAND_TOKEN_NAME:
+        raise MalformedAdminRequest("the token is the console's or a command's")
+    # A revocation does not cover a token that was issued while the clock was ahead.
+    is_from_future = old.issued_at_s > now_s + ISSUER_CLOCK_SKEW_MAX_S
+    if node.access.is_revoked(old.name, 0 if is_from_future else old.issued_at_s):
+        raise AdminRequestRefused(f"the tokens of {old.name} were revoked")
+    if old.issued_at_s + TOKEN_LIFETIME_MAX_S < now_s:
+        raise AdminRequestRefused(
+            f"the token is over {_TOKEN_LIFETIME_DAYS_MAX} days old, so its revocation would no "
+            "longer be known"
+        )
+    same = _TokenRequest(old.name, old.scopes, old.tenant)
+    return _sign_and_record(node, same, old.expires_at_s - old.issued_at_s, operator)
+
+
+def _sign_and_record(
+    node: Node, request: _TokenRequest, lifetime_s: int, operator: Grant | None
+) -> IssuedToken:
+    now_s = node.access_sync.now_s
     if request.tenant and Scope.OPERATE in request.scopes:
         raise MalformedAdminRequest(
             f"a token for the tenant {request.tenant!r} cannot have the scope operate, which gives "
             "access to all tenants; omit the scope or the tenant"
         )
     issued_s = node.access.next_token_issue_time_s(request.name, now_s)
-    expires_s = now_s + request.lifetime_days * _DAY_S
     if issued_s > now_s + ISSUER_CLOCK_SKEW_MAX_S:
         raise AdminRequestRefused(
             f"a new token named {request.name} would not be valid until {_iso_time(issued_s)}, "
@@ -134,7 +179,7 @@ def issue_token(node: Node, request: _TokenRequest, operator: Grant | None = Non
         )
     generation = operator.generation if operator else 0
     grant = Grant(
-        request.name, request.tenant, request.scopes, issued_s, int(expires_s), generation
+        request.name, request.tenant, request.scopes, issued_s, now_s + lifetime_s, generation
     )
     if operator is not None and request.name == COMMAND_TOKEN_NAME:
         # All operators' commands share this name.

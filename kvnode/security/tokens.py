@@ -173,10 +173,22 @@ class TokenSigner:
 
     def use_secrets(self, secrets: Mapping[int, bytes]) -> None:
         """Replace the signing secrets, which are given by generation."""
+        self._secrets = secrets
         self._keys = {
             generation: _as_jwk(_derive_key(secret, self._cluster_id))
             for generation, secret in secrets.items()
         }
+
+    def read_own_token(self, token: str) -> Grant:
+        """Return the grant of a token that this cluster has signed, even an expired one.
+
+        Raises TokenRejected. Revocation is not checked here.
+        """
+        if len(token) > TOKEN_LENGTH_MAX or not (times_s := read_unverified_times_s(token)):
+            raise malformed_token_error()
+        verifier = TokenVerifier(b"", self._cluster_id)
+        verifier.use_secrets(self._secrets)
+        return verifier.verify(token, now_s=times_s[0])
 
     def sign(self, grant: Grant) -> str:
         """Issue the token for a grant.
@@ -301,6 +313,15 @@ class TokenVerifier:
             "The token's signature is invalid. If it was issued before the cluster's credentials "
             "were rotated, get a new token.",
         )
+
+
+def read_unverified_times_s(token: str) -> tuple[float, float] | None:
+    """Return the issue and expiry times that a token claims, or None if it is malformed."""
+    try:
+        claims = msgspec.convert(jwt.decode(token, options={"verify_signature": False}), _Claims)
+    except (jwt.InvalidTokenError, UnicodeError, msgspec.ValidationError):
+        return None
+    return claims.iat, claims.exp
 
 
 def _find_copying_mistake(token: str) -> str:

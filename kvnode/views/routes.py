@@ -230,6 +230,7 @@ REGION_BACK = _post("back/{region}", lambda: nodes.RegionsView)
 # Credentials and quotas
 TOKENS = _get("tokens", _tokens)
 ISSUE_TOKEN = _post("tokens", lambda: credentials.IssuedToken)
+RENEW_TOKEN = _post("token-renewals", lambda: credentials.IssuedToken)
 REVOKE_TOKENS = _delete("tokens/{name}", _tokens)
 SET_QUOTA = _post("tenants/{name}", _tokens)
 RENEW_CERTIFICATE = _post("certificate", _object)

@@ -52,6 +52,7 @@ ARGUMENTS = {
     "restore": "../backup",
     "secret create": "--purpose login --ttl 60",
     "secret take": "--purpose login",
+    "token renew": "../token",
     "top": "--once --interval 0.1",
     "trust": "a2 --yes",
 }
@@ -104,6 +105,7 @@ def hosts(tmp_path_factory):
         hosts.stele("put", "--key", "kept", content=b"text")
         wait_until(lambda: run(hosts, "prod", "owners")[0] == 0)
         hosts.stele("backup", "backup")
+        hosts.stele("token", "new", "renewed", "--file", str(root / "token"))
         (root / "documents.jsonl").write_text('{"content": "text"}\n')
         (root / "node-keys").touch(0o600)
         (root / "node-keys").write_text(f"{'1' * 64}\n{'0' * 64}\n")

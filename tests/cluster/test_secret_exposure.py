@@ -217,7 +217,7 @@ def test_redis_port(stage):
 MANAGEMENT_ROUTES = {
     routes.ADOPT_NODE_KEYS,
     *(routes.CANCEL_JOB, routes.CHANGE_SETTINGS, routes.CONFIRM_CLOCK, routes.FINALIZE_UPGRADE),
-    routes.RAISE_FORMAT,
+    *(routes.RAISE_FORMAT, routes.RENEW_TOKEN),
     *(routes.TRUST, routes.RESTART, routes.DRAIN, routes.END_DRAIN, routes.LEAVE, routes.REPLACE),
     *(routes.SET_ADDRESS, routes.CONFIRM_WIPED, routes.STAGE_LAYOUT, routes.PLAN_LAYOUT),
     *(routes.COMMIT_LAYOUT, routes.REVERT_LAYOUT, routes.RAISE_COPIES, routes.REGION_GONE),

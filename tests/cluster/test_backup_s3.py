@@ -8,7 +8,7 @@ import shutil
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from random import Random
 
 import pytest
@@ -239,3 +239,22 @@ def test_writer_that_was_paused_past_its_lock_keeps_the_next_manifest(minio):
             paused.write_or_replace_file("manifest.json", b"stale")
     with paused.open("manifest.json") as manifest:
         assert manifest.read() == b"of the next writer"
+
+
+@pytest.mark.parametrize("server", ["minio", "bucket"], ids=["minio", "garage"])
+def test_check_of_conditions_agrees_with_the_server(request, server):
+    client = request.getfixturevalue(server)
+    if server == "minio":
+        client.create_bucket(Bucket="backups")
+    storage, overwritten = storage_at(URL), []
+    # The first round creates the manifest, and the second replaces it.
+    for other in (b"first", b"second"):
+        with storage.lock(), suppress(OSError):
+            client.put_object(Bucket="backups", Key="prod/manifest.json", Body=other)
+            storage.write_or_replace_file("manifest.json", b"stale")
+        with storage.open("manifest.json") as manifest:
+            overwritten.append(manifest.read() != other)
+    is_weak = bool(storage.find_weakness())
+    assert overwritten == [is_weak, is_weak]
+    assert not (is_weak and server == "minio")
+    assert storage.top_level_names() == {"manifest.json"}

@@ -14,8 +14,8 @@ Rules
 3. If the holder could not renew its lock for half of LOCK_TTL_S, it stops writing and deleting,
    because another writer may have taken over. That includes boto3's retries, which can outlast
    the lock. A writer can be paused just after this check, so it also replaces the manifest only
-   if that is unchanged. If the server rejects the condition, the writer reads the manifest. Only
-   if it is unchanged, so that the server must lack conditions, is it written without one.
+   if that is unchanged, and creates it only if there is none. A condition is left out only if a
+   test has shown that the server rejects it (``cluster.backup.storage.s3_conditions``).
 4. Every upload has a checksum, which buckets with Object Lock require. It is Content-MD5 wherever
    possible, because many compatible servers reject the newer checksum headers.
 5. A file is uploaded in one request if S3 allows that. The parts of an unfinished multipart upload
@@ -58,6 +58,7 @@ from cluster.backup.storage.backends import (
 )
 from cluster.backup.storage.local_copies import LocalCopies
 from cluster.backup.storage.s3_advice import advice_for_exception, advice_for_response
+from cluster.backup.storage.s3_conditions import Conditions, is_rejected_condition, probe_conditions
 from cluster.backup.storage.s3_leftovers import LeftoverRemover
 from cluster.spool import Spool
 from kvnode.runtime.system import SystemClock
@@ -78,10 +79,6 @@ _TRANSFER_CONFIG: Final = TransferConfig(use_threads=False, multipart_threshold=
 _NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
 #: Each lock deletes this many expired ones, so that those which cannot be deleted cost little.
 _EXPIRED_LOCKS_PER_LOCK_MAX: Final = 4
-#: If-Match is unsupported or has failed, as it also does for a retry after a lost response.
-_REJECTED_CONDITION_STATUSES: Final = (400, 404, 409, 412, 501)
-_UNSUPPORTED_CONDITION_STATUSES: Final = (400, 501)
-_UNUSED_ETAG: Final = f'"{"0" * 32}"'
 #: The end of the name of an Amazon S3 directory bucket, which does not support Content-MD5.
 _DIRECTORY_BUCKET_SUFFIX: Final = "--x-s3"
 
@@ -104,9 +101,11 @@ class S3(RemoteStorage):
         #: which the lock expires too.
         self._lock_renewed_at_s = -inf
         self._has_seen_version_id = False
-        #: The manifest that was last read or written, and its ETag.
-        self._manifest = b""
+        #: The manifest that was last read or written, and its ETag. None if there was none.
+        self._manifest: bytes | None = None
         self._manifest_etag: str | None = None
+        #: None until the server has been tested.
+        self._conditions: Conditions | None = None
         #: How the names of this writer's lock objects begin, and those that it has not released.
         self._own_lock_prefix = f"{_LOCK_PREFIX}{secrets.token_hex(8)}"
         self._held_locks: set[str] = set()
@@ -177,8 +176,10 @@ class S3(RemoteStorage):
                 file.seek(0)
                 self._manifest, self._manifest_etag = file.read(), response.get("ETag")
             file.seek(0)
-        except BaseException:
+        except BaseException as error:
             file.close()
+            if name == MANIFEST_FILE and isinstance(error, FileNotFoundError):
+                self._manifest = self._manifest_etag = None
             raise
         return file
 
@@ -194,29 +195,49 @@ class S3(RemoteStorage):
     def _put_manifest(self, content: bytes) -> Mapping[str, Any]:
         """Apply rule 3, and return a response that has the new manifest's ETag."""
         where = self._bucket_and_key_arguments(MANIFEST_FILE)
-        put: Callable[..., Mapping[str, Any]] = partial(
-            self._client.put_object, **where, Body=content
-        )
-        if not self._manifest_etag:
-            return put()
+
+        def put(conditions: Conditions, etag: str | None, *, is_new: bool) -> Mapping[str, Any]:
+            condition = conditions.to_create() if is_new else conditions.to_replace(etag)
+            response: Mapping[str, Any] = self._client.put_object(
+                **where, Body=content, **condition
+            )
+            return response
+
         try:
-            return put(IfMatch=self._manifest_etag)
+            conditions = self._conditions or Conditions()
+            return put(conditions, self._manifest_etag, is_new=self._manifest is None)
         except ClientError as error:
-            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-            if status not in _REJECTED_CONDITION_STATUSES:
+            if not is_rejected_condition(error):
                 raise
-        # If the manifest is missing, there is nothing to overwrite.
+        stored, response = None, dict[str, Any]()
         with suppress(FileNotFoundError), self._translate_errors(MANIFEST_FILE):
-            response: Mapping[str, Any] = self._client.get_object(**where)
+            response = self._client.get_object(**where)
             with response["Body"] as body:
                 stored = body.read()
-            if stored == content:
-                return response
-            if stored != self._manifest:
-                reason = "another writer has replaced the manifest; run only one writer at a time"
-                raise OSError(errno.ENOLCK, reason, str(self))
+        if stored == content:
+            return response
+        # If the manifest is missing, there is nothing to overwrite.
+        if stored not in (None, self._manifest):
+            reason = "another writer has replaced the manifest; run only one writer at a time"
+            raise OSError(errno.ENOLCK, reason, str(self))
+        conditions = self._tested_conditions()
         self._require_lock()
-        return put()
+        return put(conditions, response.get("ETag"), is_new=stored is None)
+
+    def _tested_conditions(self) -> Conditions:
+        """Test the server once, on an object that is cleaned up like a lock."""
+        if self._conditions is None:
+            name = self._own_lock_prefix + secrets.token_hex(8)
+            where = self._bucket_and_key_arguments(name)
+            try:
+                with self._translate_errors(name):
+                    put = partial(self._client.put_object, **where, Body=b"")
+                    self._conditions = probe_conditions(put)
+            finally:
+                # An object that can't be deleted expires.
+                with suppress(OSError):
+                    self._delete(name)
+        return self._conditions
 
     def top_level_names(self) -> set[str]:
         # Web consoles create an empty object for a "folder", whose name here is "".
@@ -237,19 +258,8 @@ class S3(RemoteStorage):
         return errors
 
     def find_weakness(self) -> str:
-        name = self._own_lock_prefix + secrets.token_hex(8)
-        with self._translate_errors(name):
-            try:
-                where = self._bucket_and_key_arguments(name)
-                self._client.put_object(**where, Body=b"", IfMatch=_UNUSED_ETAG)
-            except ClientError as error:
-                status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-                if status not in _REJECTED_CONDITION_STATUSES:
-                    raise
-                if status not in _UNSUPPORTED_CONDITION_STATUSES:
-                    return ""
-            else:
-                self._delete(name)
+        if self._tested_conditions().enforces_if_match:
+            return ""
         return (
             f"the server of {self} does not support If-Match, so a writer that was paused can "
             "overwrite the next one's manifest; make sure that only one host ever writes there"

@@ -186,60 +186,6 @@ def test_no_write_is_retried_once_the_lock_has_expired(uploads, monkeypatch, act
     assert len(attempts) == len(uploads) == 1
 
 
-@pytest.mark.parametrize("status", [400, 412, 501])
-def test_server_that_rejects_conditional_writes_still_gets_the_manifest(monkeypatch, status):
-    class Unconditional(buckets.Bucket):
-        def put_object(self, **arguments):
-            if "IfMatch" in arguments:
-                raise errors.ClientError({"ResponseMetadata": {"HTTPStatusCode": status}}, "put")
-            return super().put_object(**arguments) | {"ETag": "1"}
-
-    bucket = Unconditional(None)
-    storage = buckets.storage_in(monkeypatch, bucket)
-    with storage.lock():
-        for content in (b"first", b"second"):
-            storage.write_or_replace_file("manifest.json", content)
-    assert bucket.current() == {"prod/manifest.json": b"second"}
-
-
-class Conditional(buckets.Bucket):
-    """Honours If-Match. With ``repeats``, it gets each write twice, as after a lost response."""
-
-    repeats = False
-
-    def put_object(self, Key, Body, IfMatch=None, **_):  # noqa: N803 (boto3 names them)
-        for _ in range(1 + self.repeats):
-            if IfMatch and IfMatch != self.current()[Key].hex():
-                raise errors.ClientError({"ResponseMetadata": {"HTTPStatusCode": 412}}, "put")
-            super().put_object(Key, Body)
-        return {"ETag": (Body or b"").hex()}
-
-    def get_object(self, Key, **_):  # noqa: N803
-        return super().get_object(Key) | {"ETag": self.current()[Key].hex()}
-
-
-def test_writer_that_lost_its_lock_unawares_spares_the_next_manifest(monkeypatch):
-    """A writer's clock stands still while its virtual machine is paused."""
-    bucket = Conditional(None)
-    storage = buckets.storage_in(monkeypatch, bucket)
-    with storage.lock():
-        storage.write_or_replace_file("manifest.json", b"first")
-        bucket.put_object("prod/manifest.json", b"of the next writer")
-        for _ in range(2):
-            with pytest.raises(OSError, match="another writer has replaced the manifest"):
-                storage.write_or_replace_file("manifest.json", b"outdated")
-    assert bucket.current() == {"prod/manifest.json": b"of the next writer"}
-
-
-def test_lost_response_is_not_mistaken_for_another_writer(monkeypatch):
-    bucket = Conditional(None)
-    storage, bucket.repeats = buckets.storage_in(monkeypatch, bucket), True
-    with storage.lock():
-        for content in (b"first", b"second", b"third"):
-            storage.write_or_replace_file("manifest.json", content)
-    assert bucket.current() == {"prod/manifest.json": b"third"}
-
-
 def test_lock_that_could_not_be_deleted_stops_only_other_writers(monkeypatch):
     def unavailable(**_):
         raise errors.EndpointConnectionError(endpoint_url="u")

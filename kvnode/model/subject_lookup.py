@@ -14,6 +14,7 @@ Rules
    coordinator has.
 6. A deleted document is *recoverable* while any node has its content. It is no candidate, because
    nobody may read it. Release 0.7 ignores the request for such documents, so they are then unknown.
+7. A page has at most ``limit`` candidates, and at most as many recoverable documents.
 """
 
 from collections.abc import Iterable, Sequence
@@ -128,6 +129,10 @@ def index_position(stored_id: bytes) -> bytes:
 def merge_listings(listings: Sequence[NodeListing], limit: int) -> tuple[list[bytes], bytes | None]:
     """Return one page of candidates, and the id after which the next page starts, if any."""
     stops = [listing.resume_after for listing in listings if listing.resume_after is not None]
+    reported = [listing.recoverable for listing in listings if listing.recoverable is not UNSET]
+    deleted = {found.stored_id for recoverable in reported for found in recoverable}
+    if len(deleted) > limit:
+        stops.append(sorted(deleted, key=index_position)[limit - 1])
     stop = min(stops, key=index_position, default=None)
     listed = [document for listing in listings for document in listing.documents]
     erased = {(found.stored_id, found.created_at_ms) for found in listed if found.is_erased}

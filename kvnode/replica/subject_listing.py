@@ -85,6 +85,8 @@ async def _scan(
         if record is None or (create := record.create) is None:
             continue
         is_full = len(documents) == query.limit or record_count == _RECORDS_PER_PAGE_MAX
+        # The coordinator drops the last of these, whose presence shows that there are more.
+        is_full |= len(recoverable) > query.limit
         if is_full or page_bytes >= PAGE_BYTES_MAX:
             return documents, last_id
         size_bytes = len(create.content)
@@ -92,7 +94,7 @@ async def _scan(
         if record.status(passed_ms) is Status.ACTIVE:
             is_erased = replica.erasure_orders.covering(create) is not None
             documents.append(ListedDocument(stored_id, create.created_at_ms, size_bytes, is_erased))
-        elif _is_recoverable(replica, stored_id, record, passed_ms):
+        elif query.with_recoverable and _is_recoverable(replica, stored_id, record, passed_ms):
             recoverable.append(RecoverableDocument(stored_id, deletion_time_ms(record) or 0))
     return documents, None
 

@@ -65,6 +65,23 @@ async def test_returns_the_live_documents_of_the_tokens_tenant():
     assert SubjectHasher(SECRET, CLUSTER_ID, "shop").hash(MARK).hex() not in shown
 
 
+@pytest.mark.parametrize("limit", [1, 3, 7])
+async def test_limit_applies_to_recoverable_documents(limit):
+    async with serving() as served:
+        for number in range(9):
+            await put(served, str(number))
+        for number in range(7):
+            await served.call("DELETE", f"/objects/{number}")
+        pages = [(await read(served, limit=limit)).json(SubjectDocuments)]
+        while pages[-1].cursor:
+            response = await read(served, limit=limit, cursor=pages[-1].cursor)
+            pages.append(response.json(SubjectDocuments))
+    assert max(len(page.recoverable) for page in pages) == limit
+    deleted = [document.id for page in pages for document in page.recoverable]
+    assert len(deleted) == len({*deleted}) == 7
+    assert sorted(document.key for page in pages for document in page.documents) == ["7", "8"]
+
+
 async def test_needs_its_own_scope():
     async with serving(book=ClusterRegistry()) as served:
         earlier = bearer(*set(Scope) - {Scope.READ_SUBJECTS})

@@ -15,7 +15,8 @@ _Limit = Annotated[
     Meta(
         ge=1,
         le=CANDIDATES_PER_PAGE_MAX,
-        description=f"The most documents in this page; {DOCUMENTS_PER_PAGE_DEFAULT} by default.",
+        description="The most documents in this page, and the most recoverable ones; "
+        f"{DOCUMENTS_PER_PAGE_DEFAULT} by default.",
     ),
 ]
 _Cursor = Annotated[str, Meta(description="From the previous page. Omit it for the first page.")]

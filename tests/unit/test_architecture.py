@@ -56,7 +56,7 @@ LAYERS = """
     docservice.http docservice.redis
     docservice.standin
     docservice.process docservice.access_logging docservice.stele
-    cluster cluster.edge
+    cluster cluster.edge cluster.install.defaults
     cluster.admin.operator_file cluster.admin.api cluster.planner
     cluster.directory
     cluster.backup.keys
@@ -71,7 +71,7 @@ LAYERS = """
     cluster.backup.nodes
     cluster.backup.writer
     cluster.backup.restore
-    cluster.erasure cluster.recovery
+    cluster.erasure cluster.recovery cluster.install
     cluster.commands
 """
 ORDER = {name: at for at, names in enumerate(LAYERS.split("\n")) for name in names.split()}

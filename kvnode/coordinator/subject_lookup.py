@@ -6,9 +6,10 @@ Rules
 -----
 1. Every node is queried, because a write at W=1 may be on any one replica.
 2. A node that fails counts as not searched.
-3. A write may also exist only as a hint on a fallback node. If a region has such nodes, all are
-   first queried for hints. A hint that is delivered after that round has been reported, and one
-   that was delivered before it is in the replica's index during the second round.
+3. A write may also exist only as a hint, on a fallback node or on a replica that has rejected the
+   write itself. So all nodes are first queried for hints. A hint that is delivered after that round
+   has been reported, and one that was delivered before it is in the replica's index during the
+   second round.
 """
 
 from collections.abc import Iterable, Mapping
@@ -55,14 +56,14 @@ class SubjectLookup:
         members = [node for region in regions for node in rings.nodes_of(region)]
         epochs = [rings.by_region[region].epoch for region in regions]
         nodes, may_be_hinted = members, False
-        if any(len(rings.nodes_of(region)) > rings.by_region[region].copies for region in regions):
+        if len(members) > 1:
             hints = await self._query(nodes, msgspec.structs.replace(query, limit=0), deadline_s)
-            nodes, may_be_hinted = list(hints), _has_foreign_hints(hints)
+            nodes, may_be_hinted = list(hints), _has_hints(hints)
         listings = await self._query(nodes, query, deadline_s)
         stored_ids, resume_after = merge_listings(list(listings.values()), query.limit)
         by_region = (self._coverage(region, listings) for region in regions)
         coverage = bytes(map(min, zip(*by_region, strict=True)))
-        may_be_hinted |= _has_foreign_hints(listings) or len(listings) < len(members)
+        may_be_hinted |= _has_hints(listings) or len(listings) < len(members)
         # A node may have joined since the members were listed.
         may_be_hinted |= epochs != [rings.by_region[region].epoch for region in regions]
         recoverable = merge_recoverable(listings.values(), resume_after)
@@ -144,5 +145,5 @@ class SubjectLookup:
         }
 
 
-def _has_foreign_hints(listings: Mapping[NodeId, NodeListing]) -> bool:
-    return any(listing.has_foreign_hints for listing in listings.values())
+def _has_hints(listings: Mapping[NodeId, NodeListing]) -> bool:
+    return any(listing.has_hints for listing in listings.values())

@@ -103,8 +103,8 @@ class NodeListing(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     layout_epoch: int
     #: A ``ReplicaTrust`` for each partition.
     trust: bytes
-    #: Whether it has a hint in a partition that it does not own. That may be a write's only copy.
-    has_foreign_hints: bool
+    #: Whether it has a hint, which may be a write's only copy.
+    has_hints: bool
     recoverable: list[RecoverableDocument] | UnsetType = UNSET
 
 
@@ -116,7 +116,7 @@ class SubjectCandidates(msgspec.Struct, frozen=True, array_like=True, forbid_unk
     resume_after: _StoredId | None
     #: A ``Coverage`` for each partition.
     coverage: bytes
-    #: Whether a write may be on none of the replicas: a node has such a hint, or did not respond.
+    #: Whether a write may be on none of the replicas: a node has a hint, or did not respond.
     may_be_hinted: bool
     recoverable: list[RecoverableDocument] | UnsetType = UNSET
 

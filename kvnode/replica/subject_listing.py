@@ -37,23 +37,19 @@ async def list_subject(
     replica: Replica, query: SubjectQuery, partitions: int, layout_epoch: Callable[[], int]
 ) -> NodeListing:
     """Return this node's part of a page. Raises StoreError if the database fails."""
+    if not query.limit:
+        return NodeListing([], None, layout_epoch(), b"", _has_hints(replica))
     epoch, trust_before = layout_epoch(), _trust_by_partition(replica, partitions)
     unreadable: set[int] = set()
     gaps: list[tuple[bytes, bytes]] = []
-    documents: list[ListedDocument] = []
     recoverable: list[RecoverableDocument] = []
-    resume_after = None
-    if query.limit:
-        documents, resume_after = await _scan(
-            replica, query, recoverable, gaps, unreadable, partitions
-        )
+    documents, resume_after = await _scan(replica, query, recoverable, gaps, unreadable, partitions)
     # A partition may have been fenced or rebuilt during the scan.
     trust = bytearray(map(min, trust_before, _trust_by_partition(replica, partitions)))
     for partition in range(partitions) if gaps or epoch != layout_epoch() else unreadable:
         trust[partition] = ReplicaTrust.NOTHING
-    has_hints = _has_foreign_hints(replica, partitions)
     requested = recoverable if query.with_recoverable else UNSET
-    return NodeListing(documents, resume_after, epoch, bytes(trust), has_hints, requested)
+    return NodeListing(documents, resume_after, epoch, bytes(trust), _has_hints(replica), requested)
 
 
 async def _scan(
@@ -128,8 +124,6 @@ def _trust_by_partition(replica: Replica, partitions: int) -> list[ReplicaTrust]
     return [*map(trust, range(partitions))]
 
 
-def _has_foreign_hints(replica: Replica, partitions: int) -> bool:
-    return replica.hints.stored_count > 0 and any(
-        not replica.states.owns(partition) and replica.hints.has_hints_in_partition(partition)
-        for partition in range(partitions)
-    )
+def _has_hints(replica: Replica) -> bool:
+    # A replica may lack the record of its own hint: it has rejected it, or became a replica later.
+    return replica.hints.stored_count > 0

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from itertools import islice
 
 import pytest
@@ -19,6 +20,7 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level
 from tests.simulation.histories import random_history
 from tests.simulation.run import each_seed, simulate, simulated
+from tests.simulation.support.interception import rejecting_writes
 from tests.simulation.support.lifecycle import RETENTION_S, ending
 from tests.simulation.support.regions import TWO, A, B
 
@@ -137,6 +139,20 @@ async def test_session_read_does_not_report_a_document_absent_while_it_exists_on
         30.0,
         "not delivered",
     )
+    await cluster.read("a1", created.document_id, session=session)
+
+
+@simulated()
+async def test_session_waits_for_a_create_that_a_replica_has_only_as_a_hint(cluster):
+    """Every replica rejects the create, and the coordinator's hints acknowledge it."""
+    session = SimSession()
+    with rejecting_writes(cluster):
+        created = await cluster.create("a1", CONTENT, session=session)
+        assert (created.acks.acked, created.acks.hints) == (1, 1)
+        for via in (*NODES, DOCS):
+            with suppress(SessionUnreachable):
+                await cluster.read(via, created.document_id, session=session)
+    await cluster.until(lambda: cluster.nodes["a2"].stored(created.document_id), 30.0, "no hint")
     await cluster.read("a1", created.document_id, session=session)
 
 

@@ -19,7 +19,7 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.labels import Label, hasher_of
 from tests.simulation.run import simulate, simulated
 from tests.simulation.subject_readers import read_subject
-from tests.simulation.support.interception import intercept
+from tests.simulation.support.interception import intercept, rejecting_writes
 
 #: Nothing repairs a replica during a test, except the read itself.
 _UNREPAIRED = {
@@ -157,6 +157,14 @@ def test_is_incomplete_while_a_write_is_only_a_hint():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Handoff, "run_once", idle)
         simulate(scenario, 0, _secure(6, **_UNREPAIRED | {"hints": None}))
+
+
+@simulated(_secure())
+async def test_is_incomplete_while_a_replica_has_a_write_only_as_a_hint(cluster):
+    with rejecting_writes(cluster):
+        await create(cluster, "a1", "hinted", "anna")
+        contents, page = await read_subject(cluster, "a2", "anna")
+    assert contents or not page.is_complete, "a complete result lacks the hinted write"
 
 
 def test_omits_documents_that_an_order_has_yet_to_drop():

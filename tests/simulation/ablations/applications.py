@@ -1,6 +1,7 @@
 """Ablations of the safeguards that applications rely on: elections, and a subject's documents."""
 
 from functools import partial
+from itertools import filterfalse
 
 from docservice.operations import elections, subject_documents
 from kvnode.model import subject_lookup
@@ -9,6 +10,7 @@ from tests.simulation.ablations import collect_tests, instead
 from tests.simulation.support import client_calls
 
 races = collect_tests("tests/simulation/test_preferred_elections.py")
+sessions = collect_tests("tests/simulation/test_sessions.py")
 subjects = collect_tests("tests/simulation/test_subject_documents.py")
 
 
@@ -58,12 +60,24 @@ def index_prefix_counts_as_the_subject(replica, stored_id, _):
 
 @instead(
     subject_listing,
-    "_has_foreign_hints",
+    "_has_hints",
     "hinted write",
     subjects.test_is_incomplete_while_a_write_is_only_a_hint,
 )
 def hints_do_not_limit_completeness(*_):
     return False
+
+
+@instead(
+    subject_listing,
+    "_has_hints",
+    "a majority of its replicas do not have it",
+    partial(sessions.test_session_waits_for_a_create_that_a_replica_has_only_as_a_hint, 0),
+)
+def hints_of_replicas_count_as_stored(replica):
+    """A replica is presumed to have the record of each hint in its own partitions."""
+    foreign = filterfalse(replica.states.owns, range(replica._partitions))
+    return any(map(replica.hints.has_hints_in_partition, foreign))
 
 
 @instead(

@@ -1,5 +1,10 @@
 """Delays, drops or declines the requests that one node sends to its peers."""
 
+from contextlib import contextmanager
+
+import pytest
+
+from kvnode.errors import Overloaded
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.response_types import FetchResult
@@ -40,3 +45,16 @@ def decline_reads(patch, cluster, _via, names):
     for name in names:
         replica = cluster.nodes[name].serving.replica
         patch.setattr(replica, "fetch", lambda *_: (FetchResult.UNKNOWN, None))
+
+
+@contextmanager
+def rejecting_writes(cluster):
+    """Make every replica reject its records, while the nodes can still store hints."""
+
+    def reject(*_):
+        raise Overloaded("the replica rejects every record")
+
+    with pytest.MonkeyPatch.context() as patch:
+        for machine in cluster.alive():
+            patch.setattr(machine.serving.replica, "require_write_capacity", reject)
+        yield

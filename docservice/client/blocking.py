@@ -10,8 +10,8 @@ Rules
    request on a closed connection would fail with an unknown outcome, although the server never
    received it.
 3. A connection is reused only if its last response was complete, with no extra bytes after it.
-4. The transport waits only on sockets and ``threading`` objects. gevent patches both, so a waiting
-   request does not block other greenlets.
+4. The transport waits only on sockets and on the objects of ``docservice.client.greenlets``, so
+   under gevent a waiting request does not block other greenlets.
 5. A signal handler may raise an exception between any two steps, even inside a ``finally`` block.
    So all that a request holds is in its ``_Slot``, whose release is safe to repeat, and is repeated
    after any exception.
@@ -33,7 +33,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
-from docservice.client import sockets
+from docservice.client import greenlets, sockets
 from docservice.client.racing import Abandoned, Racer
 from docservice.client.responses import MalformedResponse, read_response
 from docservice.client.threads import BackgroundCall
@@ -77,6 +77,8 @@ class _Connection:
     def is_reusable(self, now_s: float) -> bool:
         """Whether the connection was used recently, is still open and has no unread data."""
         if now_s - self.idle_since_s > CONNECTION_IDLE_S_MAX:
+            return False
+        if greenlets.belongs_to_other_thread(self.socket):
             return False
         if self._poll is None:
             return not select.select([self.socket], [], [], 0)[0]
@@ -170,7 +172,7 @@ class _ServerConnectionPool:
         self.active: set[_Slot] = set()
         #: The requests that wait for a free slot, in order of arrival.
         self.waiters: list[_Slot] = []
-        self.slot_freed = threading.Condition(lock)
+        self.slot_freed = greenlets.new_condition(lock)
 
     def encode(self, request: Request, headers: Mapping[str, str]) -> bytes:
         lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
@@ -201,7 +203,7 @@ class BlockingTransport:
         self.tls_context = trust
         self._lock = threading.RLock()
         self._servers: dict[str, _ServerConnectionPool] = {}
-        self._closed_event = threading.Event()
+        self._closed_event = greenlets.new_event()
 
     def __del__(self) -> None:
         self._close_idle_connections()

@@ -28,6 +28,7 @@ from typing import (
     overload,
 )
 
+from docservice.client import greenlets
 from docservice.client.bearer import Bearer, TokenSource
 from docservice.client.blocking import BlockingTransport, TransportClosed
 from docservice.client.core import BatchRunner, ClientCore, Options, Progress, Urls
@@ -120,7 +121,7 @@ class BlockingCore(ClientCore):
     async def _run_batches(
         self, batches: Iterable[Batch], run: BatchRunner, progress: Progress, concurrency: int
     ) -> None:
-        finished: queue.Queue[BackgroundCall[int]] = queue.Queue()
+        finished: queue.Queue[BackgroundCall[int]] = greenlets.new_queue()
         in_flight: set[BackgroundCall[int]] = set()
 
         def run_batch(number: int, batch: Batch) -> int:
@@ -169,7 +170,7 @@ class _BlockingTokenSource(TokenSource):
         return self._token_fetch_task is not None and self._token_fetch_task.is_running
 
     def _start_fetching_token(self) -> None:
-        self._token_fetch_task = BackgroundCall(self._fetch_token)
+        self._token_fetch_task = BackgroundCall(self._fetch_token, may_block=True)
         self._token_fetch_task.start()
 
     async def _wait_for_fetched_token(self, within_s: float) -> Bearer | None:

@@ -8,6 +8,7 @@ from math import inf
 from time import monotonic
 from typing import Any
 
+from docservice.client import greenlets
 from docservice.client.racing import Racer
 from docservice.client.threads import BackgroundCall
 
@@ -25,7 +26,7 @@ class ThreadRace:
             racer.patience_s = inf
         elif _advance(attempt):
             return
-        ended = self._ended = self._ended or threading.Event()
+        ended = self._ended = self._ended or greenlets.new_event()
         call = BackgroundCall(partial(_finish, attempt))
         self._calls[call] = racer
         call.start(lambda _: ended.set())

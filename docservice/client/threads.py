@@ -1,14 +1,17 @@
-"""The client's shared-state lock, and a helper that runs calls in background threads.
+"""The client's shared-state lock, and a helper that runs calls in the background.
 
 Threads and events are created through the ``threading`` module when they are needed, so that they
 are cooperative in a program that gevent has patched.
 """
 
 import os
+import sys
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
 from typing import Final, Generic, TypeVar
+
+from docservice.client import greenlets
 
 T = TypeVar("T")
 
@@ -25,18 +28,26 @@ if hasattr(os, "register_at_fork"):
 
 
 class BackgroundCall(Generic[T]):
-    """Runs a function in a daemon thread, with the caller's context variables."""
+    """Runs a function in a daemon thread, with the caller's context variables.
 
-    def __init__(self, function: Callable[[], T]) -> None:
+    Where sockets cannot change their thread (``docservice.client.greenlets``), the function runs in
+    a greenlet instead. ``may_block`` prevents that, for a function that may never yield.
+    """
+
+    def __init__(self, function: Callable[[], T], *, may_block: bool = False) -> None:
         self._function = function
         self._context = copy_context()
-        self._done_event = threading.Event()
+        self._is_greenlet = greenlets.is_needed() and not may_block
+        self._done_event = greenlets.new_event() if self._is_greenlet else threading.Event()
         self._pid = os.getpid()
         self._error: BaseException | None = None
         self._result: T
 
     def start(self, on_done: Callable[["BackgroundCall[T]"], object] = id) -> "BackgroundCall[T]":
         """Start the thread. When the function has finished, that thread calls ``on_done``."""
+        if self._is_greenlet:
+            sys.modules["gevent"].spawn(self._run, on_done)
+            return self
         thread = threading.Thread(
             target=self._run, args=[on_done], name="stele-client", daemon=True
         )

@@ -132,8 +132,8 @@ class Dispatch:
         self._failures.maybe_applied |= bool(self._open)
         if self._response is None:
             _raise_final_error(self._request, self._failures)
-        if self._failures.maybe_applied:
-            return replace(self._response, maybe_applied=True)
+        if (maybe_applied := self._failures.maybe_applied) or self._hedges:
+            return replace(self._response, maybe_applied=maybe_applied, was_hedged=self._hedges > 0)
         return self._response
 
     async def _run_rounds(self) -> None:

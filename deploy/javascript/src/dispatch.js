@@ -106,7 +106,7 @@ export class Dispatch {
       abort();
     }
     const maybeApplied = this.#history.maybeApplied || this.#open.length > 0;
-    if (this.#reply) return { ...this.#reply, maybeApplied };
+    if (this.#reply) return { ...this.#reply, maybeApplied, wasHedged: this.#hedges > 0 };
     throw finalError(this.#request, /** @type {SteleError} */ (this.#error), maybeApplied);
   }
 

@@ -156,7 +156,7 @@ export class Sender {
     const region = headers.get("Stele-Region");
     if (region) {
       server.region = region;
-      hedging.noteServer(headers.has("Stele-Testing"));
+      hedging.noteServer(headers.get("Stele-Testing") != null);
     }
     if (path === SECRETS_PATH || path === TAKE_SECRET_PATH) {
       hedging.notePermission(headers.get("Stele-Hedging") ?? "", sentAt, performance.now());

@@ -197,7 +197,8 @@ export class Stele {
   async #store(call, request) {
     const response = await this.#request(call, { ...request, accepts: isCreated });
     this.#session.record([[request.operation, response.value.id]], response);
-    const replayed = response.headers.get("Idempotency-Replayed") === "true";
+    // A hedged create has a random key, so it can only have met the document of its own twin.
+    const replayed = response.headers.get("Idempotency-Replayed") === "true" && !response.wasHedged;
     return redacted({ ...response.value, replayed });
   }
 

@@ -95,4 +95,6 @@ export interface Reply {
   sessionTokens: string[];
   /** Whether another attempt may have taken effect, although it has no response. */
   maybeApplied?: boolean;
+  /** Whether the request was also sent to another server, because the first one was slow. */
+  wasHedged?: boolean;
 }

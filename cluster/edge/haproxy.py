@@ -25,6 +25,7 @@ from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.ids import CLUSTER_ID_HEADER
 from kvnode.topology.ranges import with_http_limits
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port, is_loopback
+from kvnode.views.nodes import WRITABLE_HEALTH_CHECK_PATH
 
 #: How long HAProxy waits for one node to respond to a repeatable request. It is shorter than a
 #: node's request timeout, so that a hung node leaves time for a retry.
@@ -108,6 +109,7 @@ def haproxy_configuration(
             (f"backend {policy.backend_name(region)}", _backend_lines(settings, region))
             for region in settings.region_names
         ),
+        *(_unwritable_backend_section(settings, region) for region in settings.region_names),
         *(_fallback_backend_section(settings, region) for region in settings.region_names),
     ]
     return _PREAMBLE + "".join(
@@ -157,7 +159,7 @@ def _defaults_section(settings: ClusterSettings, secure: LoadBalancerTlsFiles | 
         f"timeout check {_format_ms(policy.HEALTH_CHECK_TIMEOUT_S)}",
         "option httpchk",
         "# A node of another cluster on the same port rejects this check.",
-        *_health_check_lines(settings, policy.WRITABLE_HEALTH_CHECK_PATH),
+        *_health_check_lines(settings, WRITABLE_HEALTH_CHECK_PATH),
         " ".join(
             (
                 f"default-server check inter {_format_ms(policy.HEALTH_CHECK_INTERVAL_S)}",
@@ -222,7 +224,8 @@ def _backends_in_order(settings: ClusterSettings, region: str) -> list[str]:
     """Return the backends for a region's requests. The first that has a server is used."""
     # The last region's nodes are the backup servers of the region before it.
     regions = policy.failover_order(settings, region)[:-1] or (region,)
-    return [*map(policy.backend_name, regions), *map(_fallback_backend_name, regions)]
+    ranks = policy.backend_name, _unwritable_backend_name, _fallback_backend_name
+    return [name_of(name) for name_of in ranks for name in regions]
 
 
 def _nodes_of_backend(settings: ClusterSettings, region: str) -> Iterator[NodeSettings]:
@@ -302,6 +305,10 @@ def _cors_rules(origins: Sequence[str]) -> Iterator[str]:
         yield f"http-after-response set-header {name} {_quote_path(value)} {preflight}"
 
 
+def _unwritable_backend_name(region: str) -> str:
+    return f"{policy.backend_name(region)}-unwritable"
+
+
 def _fallback_backend_name(region: str) -> str:
     return f"{policy.backend_name(region)}-unready"
 
@@ -326,8 +333,23 @@ def _statistics_section(settings: ClusterSettings, secure: LoadBalancerTlsFiles 
     ]
 
 
+def _unwritable_backend_section(settings: ClusterSettings, region: str) -> Section:
+    """Return the backend of all ready nodes, for when none passes ``/readyz?writable``."""
+    return f"backend {_unwritable_backend_name(region)}", [
+        *_spare_backend_lines(settings, policy.READY_PATH),
+        *_backend_lines(settings, region),
+    ]
+
+
+def _spare_backend_lines(settings: ClusterSettings, health_check_path: str) -> list[str]:
+    return [
+        *_health_check_lines(settings, health_check_path),
+        f"default-server inter {_format_ms(policy.IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S)}",
+    ]
+
+
 def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section:
-    """Return the fallback backend, which HAProxy uses while no node passes ``/readyz?writable``.
+    """Return the fallback backend, which HAProxy uses while no node passes ``/readyz``.
 
     The backend routes to the nodes that pass the weaker check ``/readyz?serving``.
 
@@ -337,8 +359,7 @@ def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section
     after ``_DNS_CACHE_DURATION``.
     """
     return f"backend {_fallback_backend_name(region)}", [
-        *_health_check_lines(settings, policy.SERVING_HEALTH_CHECK_PATH),
-        f"default-server inter {_format_ms(policy.IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S)}",
+        *_spare_backend_lines(settings, policy.SERVING_HEALTH_CHECK_PATH),
         *_backend_lines(settings, region),
         *(
             _server_line(settings, node, region, f"{node.id}-as-started", _RESOLVE_DNS_ONCE_OPTIONS)

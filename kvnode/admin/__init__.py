@@ -18,6 +18,7 @@ The types of the responses, and the diagnosis of a cluster, are in ``kvnode.view
     erasure_routes.py    the routes that erase sets, subjects and tenants
     restoring.py   the routes that work while ``stele serve`` restores a backup
     health.py      the health checks
+    substitutes.py whether a node with a sick disk leaves its requests to a peer
     events.py      recent log events, in memory and as a stream
     traces.py      ``GET /admin/traces``
     otlp.py        exports spans to an OpenTelemetry collector

@@ -147,6 +147,8 @@ class AdminListenerConfig(msgspec.Struct):
     #: The hosts that a Host header may name in a cluster without TLS (rule 1).
     allowed_hosts: AllowedHosts = AllowedHosts()
     access_log: AccessLog | None = None
+    #: Returns whether a peer is ready and can store writes; None if the process stores nothing.
+    has_substitute: Callable[[], Awaitable[bool]] | None = None
 
 
 class AdminListener:
@@ -377,9 +379,12 @@ class AdminListener:
         is_load_balancer = "serving" in request.query or "writable" in request.query
         if body["ready"] and (not is_load_balancer or can_store_writes(checks)):
             return web.json_response(body)
-        if "serving" in request.query and can_serve_degraded(checks):
-            return web.json_response(body, headers={ENVOY_DEGRADED_HEADER: "true"})
-        return web.json_response(body, status=503)
+        if "serving" not in request.query or not can_serve_degraded(checks):
+            return web.json_response(body, status=503)
+        has_substitute = self._config.has_substitute
+        if body["ready"] and not (has_substitute and await has_substitute()):
+            return web.json_response(body)
+        return web.json_response(body, headers={ENVOY_DEGRADED_HEADER: "true"})
 
     async def _serve_version(self, _: web.Request) -> web.Response:
         return _json_response_with_version(

@@ -25,6 +25,9 @@ EVENTS_PER_RESPONSE_MAX: Final = 500
 HOST_LENGTH_MAX: Final = 253
 #: If a node's health check has this header, Envoy uses the node only as a last resort.
 ENVOY_DEGRADED_HEADER: Final = "x-envoy-degraded"
+#: A node returns 200 here if it is ready, and its disk can store writes. Nodes of release 0.7 treat
+#: this path like ``/readyz``.
+WRITABLE_HEALTH_CHECK_PATH: Final = "/readyz?writable"
 
 #: The start of the reason for which a node of a returning region is not ready.
 CATCHING_UP_REASON: Final = "catching up with"

@@ -11,14 +11,10 @@ from math import inf
 
 import msgspec
 
-from cluster.edge.policy import (
-    IDEMPOTENCY_KEY_HEADER,
-    SERVING_HEALTH_CHECK_PATH,
-    WRITABLE_HEALTH_CHECK_PATH,
-)
+from cluster.edge.policy import IDEMPOTENCY_KEY_HEADER, READY_PATH, SERVING_HEALTH_CHECK_PATH
 from docservice.http.wire.problems import NO_ENVOY_RETRY_HEADER
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
-from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
+from kvnode.views.nodes import ENVOY_DEGRADED_HEADER, WRITABLE_HEALTH_CHECK_PATH
 from scripts.stage.cluster import claim_edge_ports, edge_ports
 
 #: Longer than any load balancer waits.
@@ -49,6 +45,8 @@ class FakeNode:
         self.ready = True
         #: Whether it may be sent requests though it is not ready.
         self.serves = False
+        #: Whether its disk can store writes. A fake finds no substitute if it cannot.
+        self.is_writable = True
         self.behaviour = "serves"
         self.rejects_after_s = 0.0
         #: Request counts by method and by whether there was a key.
@@ -118,9 +116,13 @@ def _handler(node):
                     self.rfile.read(size + 2)
                 self.rfile.readline()
             node.hosts.add(self.headers["Host"])
-            if self.path in {WRITABLE_HEALTH_CHECK_PATH, SERVING_HEALTH_CHECK_PATH}:
-                serves = node.serves and self.path == SERVING_HEALTH_CHECK_PATH
-                self.say(200 if node.ready or serves else 503, degraded=not node.ready)
+            passes = {
+                WRITABLE_HEALTH_CHECK_PATH: node.ready and node.is_writable,
+                READY_PATH: node.ready,
+                SERVING_HEALTH_CHECK_PATH: node.ready or node.serves,
+            }
+            if self.path in passes:
+                self.say(200 if passes[self.path] else 503, degraded=not node.ready)
                 return
             node.forwarded_for = self.headers.get_all("X-Forwarded-For")
             node.latest_connection = self.connection

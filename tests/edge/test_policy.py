@@ -29,7 +29,7 @@ from kvnode.security.authority import new_certificate_authority
 from kvnode.security.contexts import NodeTlsContexts
 from scripts.failover import REPEATABLE as REPEATABLE_KINDS
 from scripts.failover import prepare, watch
-from scripts.stage.balancers import ENVOY, running_balancer
+from scripts.stage.balancers import ENVOY, HAPROXY, running_balancer
 from scripts.stage.cluster import call, wait_until
 from tests.edge.fakes import fake_cluster, moments
 
@@ -59,7 +59,7 @@ def nodes(running):
     """The nodes by name. Before each test all are serving, and the load balancer knows it."""
     balancer, nodes = running
     for node in nodes.values():
-        node.behaviour, node.ready, node.serves = "serves", True, False
+        node.behaviour, node.ready, node.serves, node.is_writable = "serves", True, False, True
         node.released.clear()
     balancer.wait_for(list(nodes))
     for node in nodes.values():
@@ -161,6 +161,16 @@ def test_load_balancer_fails_over_to_the_next_region_only_if_no_local_node_is_re
     nodes["a1"].ready = True
     balancer.wait_for(["a1", "b1", "b2"])
     assert answering(balancer) == {"a1"}
+
+
+def test_ready_node_with_a_full_disk_ranks_above_one_that_is_cut_off(balancer, nodes):
+    nodes["a1"].serves = True
+    leave(balancer, nodes, "a1")
+    for node in nodes.values():
+        node.is_writable = False
+    if balancer.name == HAPROXY:
+        balancer.wait_for([])
+    wait_until(lambda: answering(balancer) == {"a2"})
 
 
 def test_degraded_nodes_get_requests_if_no_node_is_ready(balancer, nodes):

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from types import SimpleNamespace
 
 import aiohttp
@@ -11,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 
-from cluster.edge.policy import SERVING_HEALTH_CHECK_PATH, WRITABLE_HEALTH_CHECK_PATH
+from cluster.edge.policy import SERVING_HEALTH_CHECK_PATH
 from kvnode.admin import events, listener
 from kvnode.admin.events import EventRingBuffer, LogEventsEndpoint
 from kvnode.admin.health import CheckSeverity, HealthCheckResult
@@ -21,7 +22,7 @@ from kvnode.security.hosts import AllowedHosts
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
-from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
+from kvnode.views.nodes import ENVOY_DEGRADED_HEADER, WRITABLE_HEALTH_CHECK_PATH
 from tests.support.http import StoppedWallClock
 
 ID = format_document_id(bytes(range(16)))
@@ -125,7 +126,11 @@ async def test_node_that_cannot_store_writes_is_ready_but_avoided_by_load_balanc
         paths = "/readyz", WRITABLE_HEALTH_CHECK_PATH, SERVING_HEALTH_CHECK_PATH
         answers = [await client.get(path) for path in paths]
         assert [answer.status for answer in answers] == [200, 503, 200]
-        assert ENVOY_DEGRADED_HEADER in answers[2].headers
+        assert ENVOY_DEGRADED_HEADER not in answers[2].headers, "a cut-off node is degraded too"
+        for exists in (False, True):
+            offered.operations.has_substitute = partial(asyncio.sleep, 0, exists)
+            answer = await client.get(SERVING_HEALTH_CHECK_PATH)
+            assert (answer.status, ENVOY_DEGRADED_HEADER in answer.headers) == (200, exists)
 
 
 async def test_admin_api_serves_valid_requests_and_explains_why_it_rejects_invalid_ones():

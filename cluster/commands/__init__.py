@@ -26,7 +26,8 @@
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
     export_selection.py  selects a tenant's or a subject's documents for `stele export`
     restore_helm.py           the advice of restores and backups in a release of the Helm chart
-    backup_damage.py          `stele backup --heal`, and reports of damage to the cluster
+    backup_damage.py          `stele backup --heal`, and what a command shows about damage
+    damage_reports.py         the cluster's list of damaged backups
     backup_interval.py        the option --interval of a follower
     serve_backup.py           the option --backup of `stele serve`
     serve_restore.py          its restore, catch-up and salvage

@@ -10,6 +10,7 @@ from rich.text import Text
 
 from cluster.admin import api
 from cluster.admin.cluster import Cluster, ClusterUnreachable
+from cluster.commands.damage_reports import withdraw_reports_of_removed_backups
 from cluster.commands.options import (
     Invocation,
     NodeOption,
@@ -428,6 +429,7 @@ def show_doctor(call: Invocation) -> None:
     Exits with code 1 if a problem has the severity warning or critical. docs/troubleshooting.md
     explains every problem that this command can report.
     """
+    withdraw_reports_of_removed_backups(call)
     snapshot = _sync_files_and_check_health(call, full=True)
     findings = snapshot.findings
     if not call.is_json:

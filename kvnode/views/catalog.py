@@ -49,7 +49,7 @@ FindingCode = Literal[
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log", "access-log-off", "credentials-unread", "token-expired",
     "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
-    "backup-ahead", "slow", "token-tenants",
+    "backup-ahead", "slow", "token-tenants", "check-failed",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -1282,6 +1282,17 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             "`backed_up`. The first update of a large cluster can take that long.",
             degrades_cluster=False,
         ),
+        "check-failed": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"failed at {format_utc_times(v['at_ms'])}",
+            advice=(
+                "`journalctl -u stele-check` shows why; fix that, and repeat the check with "
+                "`systemctl start stele-check`"
+            ),
+            cause="The timer of `stele install` could not verify the backup, or the doctor "
+            "found a problem. The warning ends with the next successful check.",
+            degrades_cluster=False,
+        ),
         "backup-damaged": FindingType(
             Severity.CRITICAL,
             symptom="is a backup with a missing or corrupt file, so its restore would fail",
@@ -1290,7 +1301,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "the host that writes that backup"
             ),
             cause="A verification or the follower has found the damage. A follower heals its own "
-            "backup once all nodes are up.",
+            "backup once all nodes are up. The finding also ends when `stele backup verify` "
+            "passes. If the backup was removed instead, run `stele doctor` on its host, or verify "
+            "its S3 URL once more.",
             degrades_cluster=False,
         ),
         "backup-unencrypted": FindingType(

@@ -5,11 +5,9 @@ from collections.abc import Callable, Sequence
 from cluster.admin.api import RequestRejected
 from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.backup.format.manifest import Manifest
-from cluster.backup.storage.backends import Storage
 from kvnode.views import routes
 from kvnode.views.backup import (
     AccessEntry,
-    encode_backup_damage,
     encode_dropped_recipient,
     encode_encrypted_backup_time,
     encode_last_backup_time,
@@ -52,9 +50,3 @@ def _encode_backup_time(manifest: Manifest, complete_to_ms: int) -> list[AccessE
     elif manifest.plaintext_intended:
         entries.append(encode_plaintext_backup_time(complete_to_ms))
     return entries
-
-
-def record_damage(cluster: Cluster, storage: Storage, at_ms: int, *, is_damaged: bool) -> None:
-    """Record whether a backup is damaged. Raises CommandError or ConfigError."""
-    entry = encode_backup_damage(storage.location, at_ms, is_damaged=is_damaged)
-    cluster.send_to_any(routes.RESTORE_ACCESS(body=[entry]))

@@ -54,6 +54,8 @@ ONLY_LOCAL = {
 }
 #: The findings, or their kinds, that a local cluster never has.
 ONLY_HOSTS = {"returned", "one-host", "moved", ("rotation-missed", ""), "swallowed"}
+#: Only the doctor of a host that `stele install` has set up reports these.
+ONLY_INSTALLED = {"check-failed"}
 #: These fail unless the nodes run on the command's machine.
 LOCAL_COMMANDS = {"up", "down", "clean", "start", "stop"}
 VALUE_BY_PLACEHOLDER = {"PHASE": "start", "NUMBER": "1"}
@@ -89,7 +91,7 @@ def all_advice(style, skipped):
     """Yield the advice of each finding, for one node and merged for many, and of each rejection."""
     for code, entry in FINDING_TYPES_BY_CODE.items():
         for kind in ["", *entry.advice_by_kind]:
-            if skipped & {code, (code, kind)}:
+            if (skipped | ONLY_INSTALLED) & {code, (code, kind)}:
                 continue
             values = EXAMPLE_VALUES | {"kind": kind} | EXAMPLE_VALUES_BY_KIND.get(kind, {})
             findings = [

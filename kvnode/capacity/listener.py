@@ -61,6 +61,8 @@ EVICT_AFTER_IDLE_S: Final = 2.0
 #: A draining node keeps idle connections for this long, because a load balancer reuses them until
 #: its next health check. It evicts them before the default ``edge.drain_s`` has passed.
 _EVICT_AFTER_DRAINING_S: Final = 1.25
+#: How long the end of a drain waits for requests on connections that are open already.
+_LAST_REQUESTS_WAIT_S: Final = 1.0
 
 
 class ClientConnection(Protocol):
@@ -252,6 +254,8 @@ class ClientListener:
         The remaining requests are then cancelled. Returns when all connections are closed and their
         work is done.
         """
+        if self.closes_after_response and not self.draining:
+            await self._serve_last_requests(min(grace_s, _LAST_REQUESTS_WAIT_S))
         self.draining = self.closes_after_response = True
         for server in self._servers:
             server.close()
@@ -267,6 +271,21 @@ class ClientListener:
             self._tick_timer.cancel()
         for server in self._servers:
             await server.wait_closed()
+
+    async def _serve_last_requests(self, timeout_s: float) -> None:
+        """Serve the clients that have just connected, because they have no other node to go to.
+
+        During a drain, each request needs a new connection. A client whose connection is closed
+        right after its handshake has sent its request, and cannot know that it was not executed.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for server in self._servers:
+                    if isinstance(server, TlsServer):
+                        await server.finish_handshakes()
+                    else:
+                        server.close()
+                await self._wait_until_all_closed()
 
     async def _wait_until_all_closed(self) -> None:
         if self.connections:

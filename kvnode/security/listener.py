@@ -130,7 +130,18 @@ class TlsServer(msgspec.Struct, eq=False):
         ]
 
     def close(self) -> None:
-        for task in (*self._accept_tasks, *self._start_time_by_handshake_task):
+        self._stop_accepting()
+        for task in self._start_time_by_handshake_task:
+            task.cancel()
+
+    async def finish_handshakes(self) -> None:
+        """Accept no further clients, and wait for the handshakes in progress."""
+        self._stop_accepting()
+        if self._start_time_by_handshake_task:
+            await asyncio.wait(self._start_time_by_handshake_task)
+
+    def _stop_accepting(self) -> None:
+        for task in self._accept_tasks:
             task.cancel()
         for listener in self.sockets:
             # The task would do this later, when the descriptor may already be reused.

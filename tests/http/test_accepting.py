@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import ssl
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -73,3 +74,24 @@ async def test_shutdown_closes_the_connections_of_a_batch_that_is_still_being_op
             await iterate(2)
         assert not served.listener.connections
         assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_end_of_a_drain_serves_a_client_that_has_just_connected(has_tls, monkeypatch):
+    """Regression: a take during the restart of a single node had an unknown outcome."""
+    monkeypatch.setattr("kvnode.capacity.listener._LAST_REQUESTS_WAIT_S", 60.0)
+    async with serving(tls=contexts("a1").http_server_context if has_tls else None) as served:
+        served.listener.disconnect_clients_while(lambda: True)
+        served.listener.run_periodic_checks()
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        await iterate(ITERATIONS)
+        stopping = asyncio.create_task(served.listener.stop(60.0))
+        await iterate(ITERATIONS)
+        if has_tls:
+            trusting = ssl.create_default_context()
+            trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
+            await writer.start_tls(trusting)
+        writer.write(b"GET /openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert (await reader.read()).startswith(b"HTTP/1.1 200")
+        writer.close()
+        await stopping

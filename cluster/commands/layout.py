@@ -406,6 +406,8 @@ def _print_layout(
             phrases = [f"{node.id} joins in zone {node.zone}" for node in staged.add]
             phrases += [f"{name} leaves" for name in staged.remove]
             phrases += [f"{name} gets weight {weight:g}" for name, weight in staged.weights.items()]
+            if staged.copies_up_to:
+                phrases.append(f"up to {staged.copies_up_to} copies")
             call.report(f"staged: {', '.join(phrases)}")
 
 

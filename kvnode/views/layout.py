@@ -77,6 +77,11 @@ class StagedChanges(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     add: tuple[NodeSettings, ...] = ()
     remove: tuple[NodeId, ...] = ()
     weights: dict[NodeId, float] = {}
+    #: Raises the replication factor in the same change, as far as there are nodes for it. It is
+    #: left out unless it is set, because earlier releases reject it.
+    copies_up_to: Annotated[int, msgspec.Meta(ge=1, le=COPIES_MAX)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
     def __bool__(self) -> bool:
         return bool(self.add or self.remove or self.weights)
@@ -99,7 +104,8 @@ class StagedChanges(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             for name, weight in {**self.weights, **more.weights}.items()
             if name not in removed
         }
-        return StagedChanges(tuple(added.values()), tuple(removed), weights)
+        copies = (more.copies_up_to or self.copies_up_to) if added else msgspec.UNSET
+        return StagedChanges(tuple(added.values()), tuple(removed), weights, copies)
 
 
 class LayoutView(msgspec.Struct):

@@ -17,10 +17,14 @@ from tests.simulation.histories import recovered
 from tests.simulation.run import simulated
 from tests.simulation.support.rebalancing import (
     begin,
+    begun,
     changed,
+    commit,
     raise_copies_to,
     reach,
     request_copies,
+    spare,
+    stage,
 )
 
 #: Clients send these as levels, counted for one copy (``Operation.is_by_level``).
@@ -55,6 +59,29 @@ async def test_an_interrupted_raise_resumes_and_outlasts_a_restart(cluster):
     await cluster.lose("a1")
     for document in created:
         assert (await cluster.take("a2", document.document_id)).read_result.copies == 3
+
+
+@pytest.mark.parametrize(
+    "phase", [RebalancePhase.FILL, RebalancePhase.SWITCH, RebalancePhase.RETIRE]
+)
+@pytest.mark.parametrize("victim", ["a2", "a3"])
+@simulated(_settings(1, 1, spares=2))
+async def test_a_founder_keeps_its_data_while_its_first_peers_join(cluster, phase, victim):
+    """The copies rise in the same change, so the loss of a new node's disk loses nothing."""
+    created = [await cluster.create("a1", f"old {n}", key=f"key {n}") for n in range(8)]
+    stage(cluster, add=[spare(cluster, "a2"), spare(cluster, "a3")], copies_up_to=5)
+    await asyncio.sleep(3.0)
+    commit(cluster, 1)
+    layout = await begun(cluster, phase)
+    assert all("a1" in owners for owners in (*layout.new, *layout.target))
+    with contextlib.suppress(Unavailable):
+        created.append(await cluster.create("a1", "during the change"))
+    await cluster.lose(victim)
+    await changed(cluster)
+    await recovered(cluster)
+    assert {cluster.nodes[name].documents.copies for name in ("a1", "a2", "a3")} == {3}
+    for document in created:
+        await cluster.read(victim, document.document_id, read=ALL)
 
 
 @simulated(_settings(2, 1))

@@ -17,6 +17,7 @@ from kvnode.topology.layout import (
     RebalancePhase,
     build_initial_layout,
     decode_layout,
+    start_layout_change,
     start_raising_copies,
 )
 from kvnode.topology.rings import Rings
@@ -43,6 +44,10 @@ def _raises():
     for first, last in combinations(range(1, 7), 2):
         before = _layout(last + random.randrange(3), first, random)
         yield [before, *steps(start_raising_copies(before, last))]
+    # A single node raises its copies in the change that admits its peers.
+    for last in (2, 3):
+        before, peers = _layout(1, 1), _layout(last, 1).members[1:]
+        yield [before, *steps(start_layout_change(replace(before, copies=last), add=peers))]
 
 
 def _options(quorum):

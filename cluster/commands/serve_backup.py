@@ -29,11 +29,13 @@ from cluster.backup.restore.startup import (
     require_new_target,
     set_up_keys,
 )
+from cluster.backup.storage.backends import Storage
+from cluster.commands import serve_peers
 from cluster.commands.options import BACKUP_KEY_VARIABLE
 from cluster.commands.serve_restore import UNREACHABLE_ADVICE, Restoration, restore_options
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError, explain_write_errors
-from cluster.local import foreground, processes
+from cluster.local import first_host, foreground, processes
 from cluster.local.foreground import ServeOptions
 from cluster.local.writer_id import generate_writer_id, read_writer_id, save_writer_id
 from cluster.terminal import print_stderr
@@ -82,10 +84,15 @@ def prepare(
     ca_key_file: Path | None,
 ) -> NodeSettings:
     """Like ``foreground.prepare``, but also bring the directory up to date with its backup."""
-    var.require_local_cluster("Back them up with `stele backup TARGET --follow`.")
+    if not var.has_grown:
+        var.require_local_cluster("Back them up with `stele backup TARGET --follow`.")
     start = _Start(var, options, target, wishes, _read_given_keys(var, key_file), ca_key_file)
-    has_data = var.has_cluster() and not foreground.has_unfinished_restore(var)
-    node = start.with_data() if has_data else start.without_data()
+    if var.has_cluster() and not foreground.has_unfinished_restore(var):
+        node = start.with_peers() if var.has_grown else start.with_data()
+    else:
+        node = start.without_data()
+    if var.has_grown:
+        return node
     try:
         save_writer_id(var, read_writer_id(var) or generate_writer_id())
     except OSError as error:
@@ -126,11 +133,27 @@ class _Start:
             self._set_up_keys()
         else:
             identity = require_identity(var, storage, manifest)
+            if peers := self._find_running_nodes(storage, manifest):
+                how = identity, self._ca_key_file, self._options
+                serve_peers.replace_first_host(var, storage, manifest, peers, *how)
+                return self.with_peers()
             print_stderr(f"restoring {var.root} from {storage}")
             backup = self._verify(directory, Backup(storage, manifest, True))
             restoration = Restoration(var, self._options, backup, self._wishes)
             node = restoration.restore_new_host(identity, self._ca_key_file)
         _warn(describe_shared_disk(self._target, var))
+        return node
+
+    def _find_running_nodes(self, storage: Storage, manifest: Manifest) -> list[NodeSettings]:
+        if self._wishes.rehearse:
+            return []
+        return serve_peers.find_running_nodes(storage, manifest, self._options)
+
+    def with_peers(self) -> NodeSettings:
+        """Serve a first host's directory, which is never compared with the backup."""
+        reject_key_of_other_cluster(self._var, self._keys)
+        node = first_host.prepare(self._var, self._options, print_stderr)
+        self._set_up_keys()
         return node
 
     def with_data(self) -> NodeSettings:
@@ -221,6 +244,12 @@ class _Start:
             )
         elif reason is Reason.IS_NO_REHEARSAL:
             message = f"{root} has a cluster. Rehearse in an empty directory, or omit --rehearse."
+        elif reason is Reason.REPLACED and manifest and serve_peers.has_several_nodes(manifest):
+            message = (
+                f"{root} is from before its cluster got more hosts, so it must not serve. To bring "
+                "the first host back, move that directory away, and restore into an empty one with "
+                "--backup-key and --ca-key (see docs/three-hosts.md)."
+            )
         elif reason is Reason.REPLACED and manifest and manifest.following:
             message = (
                 f"another host has taken {target} over at "

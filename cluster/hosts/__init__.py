@@ -6,6 +6,9 @@
     files.py        the directory of node files and operator files, and their certificates
     key_steps.py    the commands that give a host its list of node keys
     members.py      adds, replaces and removes nodes while the cluster runs
+    growth.py       gives the node of ``stele serve`` its first peers
+    rejoining.py    replaces that first host after its loss
+    addresses.py    finds the address at which other hosts reach this one
     settings.py     changes settings while the cluster runs
     rotation.py     replaces the CA and the signing secret while the cluster runs
     rotation_status.py  finds the processes that lag, and the tokens that need replacing

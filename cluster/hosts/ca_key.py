@@ -21,6 +21,15 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 # ruff: noqa: PLC0415
 
 
+def is_due_for_renewal(certificate: str) -> bool:
+    """Return whether a certificate expires soon, or was issued while the clock was ahead."""
+    from kvnode.renewal import is_renewal_due
+    from kvnode.security.authority import expires_at_s, issued_at_s
+
+    now_s = time.time()
+    return is_renewal_due(issued_at_s(certificate), expires_at_s(certificate), now_s, now_s)
+
+
 class CaKeyFile(
     RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
 ):

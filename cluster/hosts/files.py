@@ -238,6 +238,11 @@ class ClusterFiles:
     def node_file_path(self, node: str) -> Path:
         return self.root / f"{self.find_host(node)[0]}{CREDENTIALS_FILE_SUFFIX}"
 
+    def node_credentials(self, node: str) -> TlsCredentials:
+        bundle = read_trust_bundle(self.node_file_path(node))
+        assert bundle is not None
+        return bundle.credentials_for(node)
+
     def node_files(self) -> list[tuple[Path, TrustBundle]]:
         """Return the path and credentials of each node file in the directory."""
         files = self._read_credentials_files()
@@ -289,15 +294,19 @@ class ClusterFiles:
                 gone.append(path)
         return gone
 
-    def write_node_file(self, settings: ClusterSettings, host: Host) -> Path:
-        """Write the node file for a new or replaced host, and return its path."""
+    def write_node_file(
+        self, settings: ClusterSettings, host: Host, names: Iterable[str] | None = None
+    ) -> Path:
+        """Write the node file for a new or replaced host, and return its path.
+
+        ``names`` are the extra host names for its certificates. None gives it the shared ones.
+        """
         path = self.root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
         if path in dict(self.node_files()):
             own = _host_paths_in(read_raw_settings_and_credentials(path)[0])
             settings = override_settings(settings, own, str(path)) if own else settings
-        return _write_node_file(
-            self.root, settings, self.read_ca_key_file(), host, self.shared_certificate_host_names()
-        )
+        names = self.shared_certificate_host_names() if names is None else names
+        return _write_node_file(self.root, settings, self.read_ca_key_file(), host, names)
 
     def save_host_paths(self, tables_by_node: Mapping[str, Mapping[str, object]]) -> list[str]:
         """Copy each node's reported paths into its file (rule 5), and describe the changes.
@@ -324,14 +333,15 @@ class ClusterFiles:
         """Return the host names that are in every node's certificate, such as a load balancer's."""
         from kvnode.security.authority import certificate_hosts
 
+        # A served node has the files of its first peers before they are in its settings.
+        hosts = {node.id: node.host for node in self._directory.settings().node}
         name_sets = [
             certificate_hosts(credentials.certificate)
             for _, bundle in self.node_files()
             for credentials in bundle.credentials
+            if credentials.name in hosts
         ]
-        return set[str]().union(*name_sets[:1]).intersection(*name_sets) - {
-            node.host for node in self._directory.settings().node
-        }
+        return set[str]().union(*name_sets[:1]).intersection(*name_sets) - {*hosts.values()}
 
     def renew_node_certificates(
         self, nodes: Sequence[NodeSettings], names: Iterable[str] | None = None

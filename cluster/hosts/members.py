@@ -19,13 +19,14 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 from rich.console import Console
 
 from cluster.admin import discovery, jobs
 from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.admin.jobs import fetch_current_layout, fetch_layout_views, newest_layout_view
-from cluster.directory import ClusterDirectory, has_database
+from cluster.directory import FIRST_NODE, ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles, describe_unconfirmed_host
 from cluster.hosts.plan import Host, HostSpec, plan_host_replacement, plan_new_host
@@ -135,12 +136,12 @@ def _start_new_nodes(
 
 
 def add_host(
-    cluster: Cluster, spec: HostSpec, per_host: int, console: Console
+    cluster: Cluster, spec: HostSpec, per_host: int, console: Console, copies: int = 0
 ) -> tuple[Path, list[str]]:
     """Create a new host's node file, and prepare the layout change that adds the host's nodes.
 
-    The change is only staged; ``admit_nodes`` commits it. Returns the path of the node file and the
-    ids of the nodes.
+    The change is only staged; ``admit_nodes`` commits it. It also raises the replication factor to
+    ``copies``, if that is higher. Returns the path of the node file and the ids of the nodes.
     """
     files = ClusterFiles(cluster.var)
     sync_config_files_from_nodes(cluster, console)
@@ -155,7 +156,7 @@ def add_host(
         )
     # Fail on a missing CA key before the change is staged.
     files.read_ca_key_file()
-    stage_change(cluster, region, StagedChanges(add=host.nodes))
+    stage_change(cluster, region, StagedChanges(add=host.nodes, copies_up_to=copies or UNSET))
     added = tuple(node for node in host.nodes if node not in settings.node)
     path = files.root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
     if added:
@@ -211,6 +212,12 @@ def replace_host(cluster: Cluster, spec: HostSpec, console: Console) -> tuple[Pa
     """
     files = ClusterFiles(cluster.var)
     stem, names = files.find_host(spec.name)
+    if cluster.var.has_grown and FIRST_NODE in names:
+        raise UsageError(
+            f"{FIRST_NODE} is the first host, which also runs the backup and the renewals. If its "
+            "disk is empty, start its service. To move it, stop that service, and install the new "
+            "host with recovery.key and ca.key (see docs/three-hosts.md)."
+        )
     sync_config_files_from_nodes(cluster, console, distrusted=names)
     settings = cluster.file
     updated, host = plan_host_replacement(settings, names, stem, spec)

@@ -143,6 +143,12 @@ def restart_remote_nodes(
         report(f"{view.node.id} {'ready' if is_member else 'restarted'}")
 
 
+def restart_node(cluster: Cluster, node: NodeSettings) -> None:
+    """Restart a member at a given address, and wait until it is ready. Raises CommandError."""
+    cluster.send(node, routes.RESTART())
+    _wait_for_restart(cluster, node, time.monotonic(), is_member=True)
+
+
 def _wait_for_restart(
     cluster: Cluster, node: NodeSettings, requested_at_s: float, is_member: bool
 ) -> None:

@@ -209,18 +209,24 @@ def credentials_findings(
 
 
 def _presented_generation(node: NodeSettings) -> int | None:
-    """Return the generation of a node's certificate, or None if it presents none of its own.
+    """Return the generation of a node's certificate, or None if it presents none of its own."""
+    from kvnode.security import authority  # noqa: PLC0415 (slow to import)
 
-    The certificate is not verified, because its CA may be retired. The result only selects advice.
+    certificate = fetch_presented_certificate(node, discovery.PROBE_TIMEOUT_S)
+    return authority.certificate_generation(certificate) if certificate else None
+
+
+def fetch_presented_certificate(node: NodeSettings, timeout_s: float) -> str:
+    """Return a node's certificate, or "" if it presents none of its own.
+
+    The certificate is not verified, because its CA may be retired or unknown here. So it must not
+    be the reason to trust the node.
     """
     from kvnode.security import authority  # noqa: PLC0415 (slow to import)
 
     try:
-        certificate = ssl.get_server_certificate(
-            (node.host, node.ops_port), timeout=discovery.PROBE_TIMEOUT_S
-        )
+        certificate = ssl.get_server_certificate((node.host, node.ops_port), timeout=timeout_s)
         subject = authority.certificate_subject(certificate)
     except (OSError, ValueError):
-        return None
-    is_own = subject == ("node", node.cluster_id, node.id)
-    return authority.certificate_generation(certificate) if is_own else None
+        return ""
+    return certificate if subject == ("node", node.cluster_id, node.id) else ""

@@ -94,6 +94,7 @@ def renewal_options(var: ClusterDirectory, node: NodeSettings) -> list[str]:
     if file is None or not (var.credentials.root / CA_KEY_FILE).exists():
         return []
     command = processes.python_command("cluster", f"--cluster={var.root.absolute()}", "renew")
+    command.append("--if-due")
     return [f"--renew-with={shlex.join(command)}", f"--renew-by={file.expires_at_s:.0f}"]
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from cluster.directory import ClusterDirectory
-from kvnode.storage.disk import replace_file
+from kvnode.storage.disk import replace_file, sync_directory
 
 _ID_BYTES: Final = 16
 
@@ -37,3 +37,10 @@ def save_writer_id(var: ClusterDirectory, writer: str) -> None:
     """Give the directory an id. Raises OSError."""
     if writer != read_writer_id(var):
         replace_file(_file(var), f"{writer}\n")
+
+
+def remove_writer_id(var: ClusterDirectory) -> None:
+    """Make the follower act as that of a cluster on several hosts. Raises OSError."""
+    if _file(var).exists():
+        _file(var).unlink()
+        sync_directory(_file(var).parent)

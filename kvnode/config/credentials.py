@@ -47,7 +47,8 @@ class ProcessCredentials(NamedTuple):
                 )
             # `stele doctor` then shows the warning for as long as this process runs.
             settings = replace(settings, insecure=True)
-        return self._replace(settings=settings, listen_host=ANY_IPV4)
+        listen_host = ALL_INTERFACES if self.listen_host == ALL_INTERFACES else ANY_IPV4
+        return self._replace(settings=settings, listen_host=listen_host)
 
 
 def read_credentials(

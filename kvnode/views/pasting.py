@@ -96,6 +96,11 @@ def copy_node_file_command(file: str, host: str) -> str:
     return f"scp {source} {_scp_target(host)}:{DEFAULT_NODE_FILE_PATH}"
 
 
+def copy_to_home_command(files: Sequence[str], host: str) -> str:
+    """Return the command that copies files into root's home on a host."""
+    return f"scp {shlex.join(files)} {_scp_target(host)}:"
+
+
 def copy_database_commands(quoted_directory: str, host: str) -> list[str]:
     """Return the commands that install a stopped node's directory on its host."""
     return [

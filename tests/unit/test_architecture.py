@@ -125,7 +125,7 @@ WALL_CLOCK_READERS = {
         cluster.hosts.rotation_status.credentials_findings
         kvnode.node.start docservice.__main__._serve_until_stopped
         cluster.commands.backup_warnings.warn_if_operator_file_expires
-        docservice.__main__._health_checks
+        docservice.__main__._health_checks kvnode.renewal.keep_renewing
         kvnode.admin.health.findings_by_check kvnode.admin.reports.report_status
     """,
     "is a host's time, which the cluster's limits": "cluster.backup.writer.running.now_ms",

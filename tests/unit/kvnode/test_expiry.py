@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster.hosts.rotation_status import expiring_token_findings
 from docservice.authentication import Authenticator, Unauthorized
 from kvnode.admin.token_usage import TokenUsage
-from kvnode.renewal import is_renewal_due
+from kvnode.renewal import is_check_of_peers_due, is_renewal_due
 from kvnode.security.identity import CERTIFICATE_VALIDITY_DAYS, operator_revocation_key
 from kvnode.security.tokens import Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.security.trust import Stage
@@ -97,3 +97,11 @@ def test_revocation_of_an_operator_lasts_as_long_as_the_file():
 def test_renewal_goes_by_a_time_that_has_passed(passed_day, now_day, is_due):
     times_s = (DAY_S * day for day in (10, 830, passed_day, now_day))
     assert is_renewal_due(*times_s) == is_due
+
+
+@pytest.mark.parametrize(
+    ("passed_day", "now_day", "is_due"),
+    [(100.01, 100.01, False), (101, 101, True), (5, 5, True), (100, 900, False), (0, 101, False)],
+)
+def test_peers_are_checked_hourly_and_only_by_a_trusted_clock(passed_day, now_day, is_due):
+    assert is_check_of_peers_due(100 * DAY_S, passed_day * DAY_S, now_day * DAY_S) == is_due

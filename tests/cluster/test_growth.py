@@ -1,0 +1,234 @@
+"""The node of ``stele serve`` grows in place, and its host is later lost and replaced.
+
+All nodes are on one loopback address, so they get consecutive ports. The tests share one story.
+"""
+
+import json
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import time
+from contextlib import closing
+
+import pytest
+import stele
+
+from cluster.admin import jobs
+from cluster.admin.cluster import Cluster
+from cluster.backup.restore import takeover
+from cluster.directory import ClusterDirectory
+from cluster.hosts import members, restart
+from cluster.hosts.files import ClusterFiles
+from cluster.local import first_host
+from cluster.local.preparation import is_running
+from kvnode.security.authority import certificate_hosts, expires_at_s
+from scripts.stage.cluster import wait_until
+from tests.cluster.served import WITHIN_S, Served
+from tests.support.certificates import backdate
+from tests.support.clusters import typed
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("growth")]
+
+HOST, NEW_HOST = "127.0.1.1", "127.0.1.9"
+ADD = ("add", f"a1={HOST}", f"a2={HOST}", f"a3={HOST}")
+SERVE = ("--secure", "--no-token", "--backup", "backup")
+SAVED = ("--backup-key", "recovery.key", "--ca-key", "ca.key")
+#: Each phase of a rebalancing outlasts the request timeout.
+QUICK = """
+[http]
+request_timeout_ms = 2000
+[replication]
+partitions = 8
+[gossip]
+interval_s = 0.2
+[storage]
+ballast_bytes = 0
+"""
+
+
+class Site(Served):
+    """The first host with its application, and the new hosts."""
+
+    def __init__(self, root):
+        super().__init__(root, QUICK)
+        self.var, self.peers = ClusterDirectory(root / "var"), {}
+
+    def start_peer(self, name):
+        file = self.root / f"{name}.stele"
+        if not file.exists():
+            shutil.copy(self.var.node_file(name), file)
+        command = [sys.executable, "-m", "cluster", "run", file, "--directory", self.root / name]
+        with (self.root / f"{name}.log").open("ab") as log:
+            self.peers[name] = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def kill_peer(self, name):
+        self.peers[name].kill()
+        self.peers.pop(name).wait()
+
+    def client(self):
+        """Connect as the application did before the growth."""
+        url = f"https://127.0.0.1:{self.port}"
+        return stele.Client(
+            url, token=self.token, ca=str(self.root / "ca.crt"), deadline_s=WITHIN_S
+        )
+
+    def layout(self):
+        return jobs.fetch_current_layout(Cluster(self.var), "a").own_region_layout
+
+    def certificate(self, name):
+        node = Cluster(self.var).node_named(name)
+        return ssl.get_server_certificate((node.host, node.ops_port), timeout=WITHIN_S)
+
+    def wait_until_healthy(self):
+        def is_healthy():
+            code, out, _ = typed(["status", "-o", "json"], self.root)
+            return code == 0 and json.loads(out)["followed_backup"]["lag_s"] < 10
+
+        wait_until(is_healthy, WITHIN_S)
+
+    def close(self):
+        for name in [*self.peers]:
+            self.kill_peer(name)
+        super().close()
+
+
+@pytest.fixture(scope="module")
+def single(tmp_path_factory):
+    with closing(Site(tmp_path_factory.mktemp("growth"))) as site:
+        site.start(*SERVE)
+        site.stele("renew", "--name", "store.example")
+        site.token = site.stele("token", "new", "shop", "--tenant", "shop").strip()
+        for name in ("recovery.key", "cluster.credentials/ca.key", "cluster.credentials/ca.crt"):
+            shutil.copy(site.var.root / name, site.root)
+        with site.client() as client:
+            site.documents = {client.create(f"old {n}").id: f"old {n}" for n in range(20)}
+            site.ticket = client.secrets.create("waiting", purpose="p", ttl_seconds=3600).ticket
+        assert site.stop() == 0
+        shutil.copytree(site.var.root, site.root / "snapshot")
+        site.start(*SERVE)
+        yield site
+
+
+def test_nothing_is_converted_until_all_new_hosts_respond(single):
+    before = single.var.node_file("a1").read_bytes()
+    assert "keeps its region" in single.stele("add", f"a1={HOST},zone=z", "a2=x", exit_code=2)
+    assert "is this host" in single.stele("add", f"a1={HOST}", exit_code=2)
+    with socket.create_server((NEW_HOST, single.port)):
+        assert f"uses {NEW_HOST} port {single.port}" in single.stele(*ADD, exit_code=1)
+    assert "python3 stele.pyz install a3.stele" in single.stele(*ADD, "--no-wait")
+    assert (single.var.has_grown, single.var.node_file("a1").read_bytes()) == (False, before)
+    # The files of hosts that never come must not cost the certificate a name.
+    single.stele("renew", "--name", "store.example", "--name", "late.example")
+    single.stele("renew")
+    assert "late.example" in certificate_hosts(single.certificate("a1"))
+
+
+@pytest.fixture(scope="module")
+def grown(single):
+    """The command is killed after each of its steps, and a new host loses its disk on the way."""
+    single.stele(*ADD, "--no-wait")
+    for name in ("a2", "a3"):
+        single.start_peer(name)
+
+    def kill_after(owner, name):
+        step = getattr(owner, name)
+
+        def step_and_die(*arguments, **options):
+            step(*arguments, **options)
+            raise SystemExit(137)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(owner, name, step_and_die)
+            single.stele(*ADD, exit_code=137)
+
+    kill_after(ClusterDirectory, "mark_as_grown")
+    assert single.stop() == 0
+    single.start(*SERVE, "--config", "config.toml", "--port", str(single.port))
+    assert "Repeat the interrupted `stele add`" in single.errors
+    kill_after(restart, "restart_node")
+    kill_after(ClusterFiles, "write_settings_to_all_files")
+    kill_after(members, "stage_change")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(jobs, "follow_layout_change", lambda *_: None)
+        kill_after(members, "admit_nodes")
+    wait_until(lambda: single.layout().copies > 1, WITHIN_S)
+    single.kill_peer("a2")
+    shutil.rmtree(single.root / "a2")
+    single.start_peer("a2")
+    assert "keeps 3 copies" in single.stele(*ADD)
+    single.wait_until_healthy()
+    return single
+
+
+def require_all_documents(site):
+    with site.client() as client:
+        assert {name: client.get(name).content for name in site.documents} == site.documents
+
+
+def test_the_application_keeps_its_url_token_ca_and_data(grown):
+    require_all_documents(grown)
+    with grown.client() as client:
+        assert client.secrets.take(grown.ticket, purpose="p").content == "waiting"
+    assert (grown.layout().ids, grown.layout().copies) == (["a1", "a2", "a3"], 3)
+    assert "keeps 3 copies" in grown.stele(*ADD)
+    assert "is the first host" in grown.stele("replace", f"a1={NEW_HOST}", exit_code=2)
+
+
+def test_new_names_keep_the_loopback_address(grown):
+    grown.stele("renew", "--name", "store.example")
+    assert certificate_hosts(grown.certificate("a1")) == {HOST, "store.example"}
+    require_all_documents(grown)
+
+
+def test_a_peer_that_has_missed_a_renewal_gets_it_later(grown):
+    grown.kill_peer("a3")
+    file = grown.root / "a3.stele"
+    backdate(grown.var, file, file, days_left=80)
+    assert "a3 did not respond" in grown.stele("renew", "--if-due", exit_code=1)
+    grown.start_peer("a3")
+    wait_until(lambda: is_running(Cluster(grown.var).node_named("a3")), WITHIN_S)
+    # The first host checks its peers once it has started, and then every hour.
+    assert grown.stop() == 0
+    grown.spawn(*SERVE)
+    wait_until(lambda: expires_at_s(grown.certificate("a3")) > time.time() + 800 * 86_400, WITHIN_S)
+    grown.wait_until_healthy()
+    assert "no certificate is due" in grown.stele("renew", "--if-due")
+
+
+def test_the_saved_files_bring_a_lost_first_host_back(grown, monkeypatch):
+    def prepare(*options, exit_code):
+        words = "serve", *SERVE, "--prepare-only", "--advertise", NEW_HOST, *options
+        return " ".join(grown.stele(*words, exit_code=exit_code).split())
+
+    monkeypatch.setattr(takeover, "knock_wait_s", lambda _: 0)
+    # The lock would belong to this process, which also runs the other commands.
+    monkeypatch.setattr(first_host.foreground, "lock_until_exit", lambda _: None)
+    assert "stop its service first" in prepare("second", *SAVED, exit_code=2)
+    grown.stop(signal.SIGKILL)
+    shutil.rmtree(grown.var.root)
+    assert "before its cluster got more hosts" in grown.rejection("snapshot", *SERVE)
+    assert "still runs on a2, a3" in prepare(*SAVED[:2], exit_code=2)
+    assert "Stop them first" in prepare(*SAVED, "--alone", exit_code=2)
+    assert not grown.var.root.exists()
+    with monkeypatch.context() as killing:
+        killing.setattr(ClusterDirectory, "mark_as_grown", lambda _: sys.exit(137))
+        prepare(*SAVED, exit_code=137)
+    for _ in range(2):
+        prepare(*SAVED, exit_code=0)
+    grown.spawn(*SERVE)
+    grown.wait_until_healthy()
+    require_all_documents(grown)
+    assert certificate_hosts(grown.certificate("a1")) == {NEW_HOST, "store.example"}
+    for name in ("a1", "a2"):
+        typed(["wiped", name], grown.root)
+    with grown.client() as client:
+        client.create("erased", subjects=["ann"])
+        wait_until(lambda: client.erase_subject("ann", record_missing=True).backed_up, WITHIN_S)
+
+    assert grown.stop() == 0
+    for name in ("a2", "a3"):
+        grown.kill_peer(name)
+    assert "add --alone" in prepare("last", *SAVED, exit_code=2)

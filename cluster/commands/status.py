@@ -31,6 +31,7 @@ from cluster.commands.tables import (
 from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.rotation_status import credentials_findings
+from cluster.install.defaults import FAILED_CHECK_FILE
 from cluster.local import balancer, survey
 from cluster.local.balancer_settings import is_outdated
 from cluster.terminal import create_console, live_display, print_json, watch
@@ -150,22 +151,20 @@ def check_cluster_health(
 
     Args:
         full: Also check that the nodes' settings agree, and whether the operator's certificate
-            expires soon.
+            expires soon or the nightly check has failed.
     """
     cluster, roster = call.cluster, call.cluster.roster
     views = survey.query_nodes(cluster, roster.nodes if nodes is None else nodes, full=call.is_json)
     edge = balancer.fetch_load_balancer_state(call.var, cluster.file)
     if nodes is None:
-        extra_findings = [*_settings_and_certificate_findings(cluster, views)] if full else []
+        extra_findings = [*_findings_of_full_check(cluster, views)] if full else []
         findings = survey.collect_findings(cluster, views, edge, extra_findings)
         return HealthSnapshot(views, edge, findings, roster.without_address)
     findings = diagnose_node_subset(views, [edge.problem] if edge and edge.problem else [])
     return HealthSnapshot(views, edge, findings, roster.without_address, is_subset=True)
 
 
-def _settings_and_certificate_findings(
-    cluster: Cluster, views: Sequence[NodeView]
-) -> Iterator[Finding]:
+def _findings_of_full_check(cluster: Cluster, views: Sequence[NodeView]) -> Iterator[Finding]:
     var = cluster.var
     if responding := [view.node for view in views if view.status]:
         received = {}
@@ -179,6 +178,9 @@ def _settings_and_certificate_findings(
     if cluster.is_secure:
         unresponsive = [view.node for view in views if not view.status]
         yield from credentials_findings(cluster, responding, unresponsive)
+    with suppress(FileNotFoundError, NotADirectoryError):
+        failed_s = (var.root / FAILED_CHECK_FILE).stat().st_mtime
+        yield make_finding("check-failed", "the nightly check", at_ms=int(failed_s * 1000))
 
 
 def print_start_or_stop_result(

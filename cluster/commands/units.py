@@ -8,7 +8,6 @@ directories read-only instead of the whole file system.
 
 import os
 import re
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Final
@@ -23,6 +22,7 @@ from cluster.commands.service import DATA_DIRECTORY, DEFAULT_NODE_FILE
 from cluster.directory import BACKUP_KEY_FILE
 from cluster.errors import UsageError
 from cluster.hosts import members
+from cluster.install.defaults import FAILED_CHECK_FILE, S3_FILE, TOKENS_DIRECTORY, own_program
 from cluster.local.supervisor import read_node_file
 from kvnode.config.key_list import credential_source, key_list_path
 from kvnode.config.ports import PORT_MAX
@@ -38,6 +38,18 @@ _PROTECTED_DIRECTORIES: Final = (
     *("/boot", "/efi", "/etc", "/home", "/media", "/mnt", "/opt"),
     *("/root", "/run", "/srv", "/usr", "/var"),
 )
+#: A missed run is not repeated at boot, when the node is still starting.
+_TIMER: Final = """\
+[Unit]
+Description={}
+
+[Timer]
+OnCalendar={}
+RandomizedDelaySec=10min
+
+[Install]
+WantedBy=timers.target
+"""
 
 
 def unit(
@@ -82,6 +94,8 @@ def unit(
 ) -> None:
     """Print a systemd unit for this host's nodes, `stele serve` or a backup's follower.
 
+    This is for configuration management. `stele install` sets up a host with one command.
+
     If the data directory is a mount point when you run this command, the unit requires that mount.
     The nodes then never start without their disk.
 
@@ -90,9 +104,8 @@ def unit(
 
     For a backup in S3, the unit reads the AWS_* variables from /etc/stele/s3.env.
     """
-    program = str(Path(sys.executable).with_name("stele"))
-    options = [f"--port={port}"] * bool(port) + ["--public"] * public
-    options += [f"--config={_visible_path(config)}"] if config else []
+    program = str(own_program())
+    options = serve_options(port, config, public=public)
     interval = interval_options(interval_s, backup)
     options += [f"--ca-key={_visible_path(ca_key)}"] if ca_key else []
     if ca_key and backup is None:
@@ -108,11 +121,17 @@ def unit(
             program, backup, _visible_path(file or _FOLLOWER_OPERATOR_FILE), interval
         )
     else:
-        text = _describe_nodes(program, file or DEFAULT_NODE_FILE)
+        text = nodes_unit_text(program, file or DEFAULT_NODE_FILE)
     call.write({"unit": text}, text)
 
 
-def _describe_nodes(program: str, file: Path) -> str:
+def serve_options(port: int | None, config: Path | None, *, public: bool) -> list[str]:
+    options = [f"--port={port}"] * bool(port) + ["--public"] * public
+    return options + ([f"--config={_visible_path(config)}"] if config else [])
+
+
+def nodes_unit_text(program: str, file: Path, source: Path | None = None) -> str:
+    """Return this host's unit for a node file, which may not have been copied from ``source``."""
     if not file.is_absolute() or file.parent.name != DEFAULT_NODE_FILE.parent.name:
         raise UsageError(
             f"{file} must be an absolute path in a directory named stele, such as "
@@ -122,7 +141,7 @@ def _describe_nodes(program: str, file: Path) -> str:
     disks = [
         path for path in (DATA_DIRECTORY, *sorted(DATA_DIRECTORY.glob("*"))) if path.is_mount()
     ]
-    return systemd_unit_text(program, file, disks, _credential_sources(file))
+    return systemd_unit_text(program, file, disks, _credential_sources(source or file))
 
 
 def _credential_sources(file: Path) -> list[Path]:
@@ -170,16 +189,13 @@ def serve_unit_text(
 ) -> str:
     """Return the unit that runs ``stele serve`` with further ``options``."""
     command = [program, "serve", str(directory), "--secure", "--no-token", *options]
-    access = [f"ReadWritePaths={_quote(str(directory))}"]
-    if directory.is_relative_to(DATA_DIRECTORY):
-        name = str(directory.relative_to(DATA_DIRECTORY.parent))
-        access = [f"StateDirectory={_quote(name)}", "StateDirectoryMode=0700"]
+    access = _access_to_data(directory)
     if disks := list(filter(os.path.ismount, (directory, *directory.parents[:-1]))):
         access += ["# Without its data disk, the node would be restored onto the system disk."]
         access += [f"ExecStartPre=+mountpoint {_quote_command([str(disks[0])])}"]
     target = None if backup is None else parse_target(backup, directory)
     command += ["--backup", target] if target else []
-    return _fill_template("stele-serve.service", command, access, target)
+    return _fill_template("stele-serve.service", access, target, command=_quote_command(command))
 
 
 def follower_unit_text(
@@ -189,14 +205,52 @@ def follower_unit_text(
     target, key = parse_target(backup, file), str(file.with_name(BACKUP_KEY_FILE))
     command = [program, "--cluster", str(file), "backup", target, "--follow", "--backup-key", key]
     command += options
-    return _fill_template("stele-follower.service", command, [], target)
+    return _fill_template("stele-follower.service", [], target, command=_quote_command(command))
+
+
+def check_commands(backup: str | None) -> list[list[str]]:
+    """Return the arguments of the nightly check. A lasting warning must not skip the backup."""
+    return [*([["backup", "verify", backup]] if backup else []), ["doctor"]]
+
+
+def renewal_command(tokens: Path) -> list[str]:
+    return ["token", "renew", "--if-due", str(tokens)]
+
+
+def timer_units(program: str, directory: Path, backup: str | None) -> dict[str, str]:
+    """Return the timers of a host that runs ``stele serve``, and their services, by file name."""
+    stele = [program, f"--cluster={directory}"]
+    commands = (f"ExecStart={_quote_command(stele + words)}" for words in check_commands(backup))
+    check = _fill_template(
+        "stele-check.service",
+        _access_to_data(directory),
+        backup,
+        commands="\n".join(commands),
+        marker=_quote_command([str(directory / FAILED_CHECK_FILE)]),
+    )
+    renew = stele + renewal_command(TOKENS_DIRECTORY)
+    return {
+        "stele-check.service": check.partition("\n[Install]")[0],
+        "stele-check.timer": _TIMER.format("Check Stele and its backup every night", "04:00"),
+        "stele-tokens.service": _read_template("stele-tokens.service").format(
+            command=_quote_command(renew)
+        ),
+        "stele-tokens.timer": _TIMER.format("Renew Stele's tokens when they are due", "hourly"),
+    }
+
+
+def _access_to_data(directory: Path) -> list[str]:
+    if not directory.is_relative_to(DATA_DIRECTORY):
+        return [f"ReadWritePaths={_quote(str(directory))}"]
+    name = str(directory.relative_to(DATA_DIRECTORY.parent))
+    return [f"StateDirectory={_quote(name)}", "StateDirectoryMode=0700"]
 
 
 def _access_to_target(target: str) -> list[str]:
     if is_url(target):
         return [
             "# The AWS_* variables, unless the machine has a role. Only root needs to read them.",
-            "EnvironmentFile=-/etc/stele/s3.env",
+            f"EnvironmentFile=-{S3_FILE}",
         ]
     path = _visible_path(Path(target))
     ways = path, Path(os.path.realpath(path))
@@ -221,16 +275,14 @@ def _visible_path(path: Path) -> Path:
     return path
 
 
-def _fill_template(
-    name: str, command: Sequence[str], access: Sequence[str], target: str | None
-) -> str:
+def _fill_template(name: str, access: Sequence[str], target: str | None, **fields: str) -> str:
     nodes = _read_template("stele.service")
     sandbox = nodes[nodes.index("UMask=") :]
     if target is not None:
         access = [*access, *_access_to_target(target)]
         if not is_url(target):
             sandbox = re.sub("(?m)^Protect(System|Home)=.*\n", "", sandbox)
-    text = _read_template(name).format(command=_quote_command(command), access="\n".join(access))
+    text = _read_template(name).format(access="\n".join(access), **fields)
     return text + sandbox
 
 

@@ -7,7 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.commands.units import follower_unit_text, serve_unit_text, systemd_unit_text
+from cluster.commands.units import (
+    follower_unit_text,
+    serve_unit_text,
+    systemd_unit_text,
+    timer_units,
+)
 from tests.support.clusters import typed
 from tests.support.project import ROOT
 
@@ -74,8 +79,26 @@ def test_systemd_accepts_all_units(tmp_path):
         units.append(follower_unit_text(sys.executable, target))
     for number, unit in enumerate(units):
         (tmp_path / f"stele{number}.service").write_text(unit)
+    for name, unit in timer_units(sys.executable, Path("/srv/a b"), '/mnt/100% "$b"').items():
+        (tmp_path / name).write_text(unit)
     command = ["systemd-analyze", "verify", *tmp_path.iterdir()]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
     # It also reports on the machine's own units.
     assert "stele" not in done.stderr
+
+
+def test_the_nightly_check_records_its_failure_for_the_doctor(tmp_path):
+    (marker := tmp_path / "a $b" / "run" / "check-failed").parent.mkdir(parents=True)
+    check = timer_units("/bin/stele", marker.parents[1], "s3://bucket")["stele-check.service"]
+    assert [words[2:] for words in values(check, "ExecStart")] == [
+        ["backup", "verify", "s3://bucket"],
+        ["doctor"],
+    ]
+    assert values(check, "EnvironmentFile") == [["-/etc/stele/s3.env"]]
+    assert not values(check, "WantedBy")
+    for result in ("timeout", "success"):
+        for [words] in (values(check, "ExecStartPre"), values(check, "ExecStopPost")):
+            command = [word.replace("$$", "$") for word in words]
+            subprocess.run(command, env={"SERVICE_RESULT": result}, check=True)
+        assert marker.exists() == (result != "success")

@@ -1,0 +1,207 @@
+"""``stele install`` on a first host, which runs ``stele serve``, its backup and two timers."""
+
+import os
+import textwrap
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cluster.admin.operator_file import CA_KEY_FILE
+from cluster.backup.locations import is_url
+from cluster.commands import units
+from cluster.commands.backup_interval import interval_options
+from cluster.directory import ClusterDirectory
+from cluster.errors import CommandError, UsageError
+from cluster.install import changes, checks, earlier, service
+from cluster.install.changes import Change
+from cluster.install.defaults import (
+    S3_FILE,
+    SERVICE_FILE,
+    TOKENS_DIRECTORY,
+    UNITS_DIRECTORY,
+    format_variables,
+    read_variables,
+)
+from cluster.install.earlier import Served
+from cluster.install.users import service_can_access
+from cluster.local.credentials import authority_file
+from kvnode.topology.settings import host_and_port
+
+_CRONTAB: Final = Path("/etc/cron.d/stele")
+
+
+class Once(NamedTuple):
+    """The options that act once, and are not kept in the unit."""
+
+    names: list[str]
+    key_file: Path | None
+    ca_key_file: Path | None
+    advertise: str | None
+    alone: bool
+    take_over: bool
+
+    @property
+    def is_restore(self) -> bool:
+        return any((self.key_file, self.ca_key_file, self.advertise, self.alone))
+
+
+class FirstHost:
+    """The installation of ``served``, on a host whose unit has the options ``old``."""
+
+    def __init__(self, program: Path, served: Served, old: Served | None, once: Once) -> None:
+        self._program, self._served, self._old, self._once = program, served, old, once
+        self._options = units.serve_options(served.port, served.config, public=served.public)
+        self._options += interval_options(served.interval_s, served.backup)
+        self.cluster = served.directory
+        self.unit = units.serve_unit_text(str(program), self.cluster, served.backup, self._options)
+
+    def plan(self) -> Iterator[Change]:
+        """Run the checks, and yield the changes. Raises CommandError."""
+        served, old, once = self._served, self._old, self._once
+        if served.backup is None and (once.is_restore or once.take_over):
+            raise UsageError("this host has no backup. Pass --backup TARGET.")
+        own = checks.read_own_settings(self.cluster)
+        is_started = old is not None and service.is_started()
+        checks.check_node(served, own, is_started=is_started)
+        if served.backup and is_url(served.backup):
+            yield from _s3_credentials()
+        is_new = own is None or old is None or once.is_restore
+        # An upgrade needs no target, which may be down.
+        if served.backup and (is_new or (old and old.backup != served.backup)):
+            manifest = checks.check_backup(served, own, once.key_file, once.ca_key_file)
+            if own and old and old.backup not in (None, served.backup):
+                self._require_take_over(old, is_moved_copy=manifest is not None)
+            if not is_url(served.backup):
+                path = Path(served.backup)
+                if manifest:
+                    yield from changes.restored_backup(path, may_be_in_use=own is None)
+                elif not service_can_access(path, os.W_OK):
+                    yield from changes.service_directory(path)
+        yield from changes.service_directory(self.cluster)
+        if is_new or (old and old.config != served.config):
+            summary = f"{'restore' if once.key_file else 'prepare'} {self.cluster}"
+            yield Change(summary, partial(self._prepare, is_started=is_started))
+        yield from self._start()
+
+    def _require_take_over(self, old: Served, *, is_moved_copy: bool) -> None:
+        if not (is_moved_copy or self._once.take_over):
+            raise UsageError(
+                f"this host's backup is {old.backup}. To replace it with a new one in "
+                f"{self._served.backup}, add --take-over."
+            )
+
+    def _prepare(self, *, is_started: bool) -> None:
+        once = self._once
+        values = {"--backup": self._served.backup, "--advertise": once.advertise}
+        words = ["serve", str(self.cluster), "--secure", "--prepare-only", *self._options]
+        words += [f"{option}={value}" for option, value in values.items() if value]
+        words += ["--alone"] * once.alone
+        files = {"--backup-key": once.key_file, "--ca-key": once.ca_key_file}
+        keys = {option: file for option, file in files.items() if file}
+        if is_started:
+            changes.run("systemctl", "stop", SERVICE_FILE.name)
+        try:
+            service.run_as_service(self._program, words, keys)
+        except CommandError:
+            if is_started:
+                changes.run("systemctl", "start", SERVICE_FILE.name)
+            raise
+
+    def _start(self) -> Iterator[Change]:
+        timers = units.timer_units(str(self._program), self.cluster, self._served.backup)
+        yield from changes.directory(TOKENS_DIRECTORY)
+        for name, text in timers.items():
+            yield from changes.file(UNITS_DIRECTORY / name, text)
+        start = service.Start()
+        yield from start.with_unit(self.unit)
+
+        def wait_until_ready() -> None:
+            nodes = [service.served_node(self.cluster)]
+            start.wait_until("the node is ready", partial(service.unready_reason, nodes))
+
+        def wait_until_backed_up() -> None:
+            node = service.served_node(self.cluster)
+            start.wait_until("the backup is up to date", partial(start.backup_lag, node))
+
+        names = [name for name in timers if name.endswith(".timer")]
+        yield changes.command("systemctl", "enable", "--now", *names)
+        yield from _adopt_cron_jobs()
+        yield Change("wait until the node is ready", wait_until_ready)
+        if self._once.names:
+            yield self._stele("renew", *(f"--name={name}" for name in self._once.names))
+        if self._once.take_over:
+            yield self._stele("backup", "--unfollow")
+        if self._served.backup:
+            yield Change("wait until the backup is up to date", wait_until_backed_up)
+
+    def _stele(self, *words: str) -> Change:
+        run = partial(
+            service.run_as_service, self._program, [*words, f"--cluster={self.cluster}"], {}
+        )
+        return Change(f"run stele {' '.join(words)}", run)
+
+    def result(self) -> dict[str, object]:
+        var, node = ClusterDirectory(self.cluster), service.served_node(self.cluster)
+        host = next((name for name in self._once.names if "*" not in name), node.host)
+        saved = [var.recovery_key_file] if self._served.backup else []
+        return {
+            "url": f"https://{host_and_port(host, node.http_port)}",
+            "backup": self._served.backup,
+            "ca": str(authority_file(var)),
+            "files_to_save": [*map(str, saved), str(var.credentials.root / CA_KEY_FILE)],
+        }
+
+    def describe(self) -> str:
+        result, var = self.result(), ClusterDirectory(self.cluster)
+        if self._served.backup is None:
+            return f"Stele is ready at {result['url']}, but has no backup. Add --backup TARGET."
+        return textwrap.dedent(f"""\
+            Stele is ready at {result["url"]}, and backed up.
+
+            Save these files off this host, and apart from the backup:
+
+              {var.recovery_key_file}
+                  without it, nobody can restore the backup
+              {var.credentials.root / CA_KEY_FILE}
+                  keeps tokens and certificates valid after the loss of this host
+
+            An application needs {result["ca"]} and a token.
+            A timer renews each token in {TOKENS_DIRECTORY}:
+
+              stele token new NAME --tenant NAME --file {TOKENS_DIRECTORY}/NAME""")
+
+
+def _s3_credentials() -> Iterator[Change]:
+    """Give this process the credentials that the service will have, and no others."""
+    given = {name: os.environ.pop(name) for name in [*os.environ] if name.startswith("AWS_")}
+    if S3_FILE.exists():
+        saved = read_variables(S3_FILE)
+        if given.get("AWS_ACCESS_KEY_ID") not in (None, saved.get("AWS_ACCESS_KEY_ID")):
+            raise UsageError(
+                f"AWS_ACCESS_KEY_ID differs from the key in {S3_FILE}, which the service uses. "
+                "Edit that file, or unset the variable."
+            )
+        given = saved
+    elif "AWS_SESSION_TOKEN" in given:
+        raise UsageError(
+            "the credentials with AWS_SESSION_TOKEN will expire. Use a permanent key, or unset the "
+            "AWS_* variables to use the machine's role."
+        )
+    elif given:
+        yield from changes.directory(S3_FILE.parent)
+        yield changes.secret_file(S3_FILE, format_variables(given))
+    # The service cannot read root's ~/.aws.
+    os.environ.update(dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"), os.devnull))
+    os.environ.update(given)
+
+
+def _adopt_cron_jobs() -> Iterator[Change]:
+    """Hand the jobs of an earlier guide over to the timers."""
+    crontab = changes.read_text(_CRONTAB)
+    files = [file for file in earlier.token_files_of(crontab) if file.is_file()]
+    for file in files:
+        yield from changes.link(TOKENS_DIRECTORY / "-".join(file.parts[1:]), file)
+    if (rest := earlier.without_replaced_jobs(crontab, files)) != crontab:
+        yield from changes.copy_of(_CRONTAB)
+        yield from changes.file(_CRONTAB, rest)

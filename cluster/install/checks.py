@@ -1,0 +1,159 @@
+"""The checks that precede an installation. They change nothing, and raise CommandError."""
+
+import os
+from pathlib import Path
+from typing import Final
+
+from cluster.backup.format.manifest import Manifest, read_manifest
+from cluster.backup.keys.key_file import read_keys
+from cluster.backup.locations import is_url, storage_at
+from cluster.backup.restore import startup
+from cluster.backup.storage.backends import Storage
+from cluster.directory import ClusterDirectory
+from cluster.errors import UsageError, explain_write_errors
+from cluster.install import earlier
+from cluster.install.changes import find_program, read_text
+from cluster.install.defaults import PROGRAM_LINK, SERVICE_FILE, own_program
+from cluster.install.earlier import Served
+from cluster.install.users import SERVICE_USER, acting_as, owner_of, service_can_access
+from cluster.local.foreground import PORT_DEFAULT
+from cluster.local.processes import check_ports_free
+from cluster.planner import plan_single_node
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.ports import node_ports
+from kvnode.config.secret import ClusterIdentity
+from kvnode.security.identity import ANY_IPV4
+from kvnode.topology.settings import ClusterSettings
+
+#: The programs that the installation or the units run, and their packages in Debian.
+_PACKAGE_BY_PROGRAM: Final = {
+    "systemctl": "systemd",
+    "journalctl": "systemd",
+    "useradd": "passwd",
+    "mountpoint": "util-linux",
+}
+#: The test of sd_booted(3).
+_SYSTEMD_RUNS: Final = Path("/run/systemd/system")
+
+
+def check_host() -> None:
+    if os.geteuid():
+        raise UsageError("only root can install the service. Run this command with sudo.")
+    if not _SYSTEMD_RUNS.is_dir():
+        raise UsageError(
+            "systemd does not run on this host. Have your own supervisor run `stele serve DIR "
+            "--secure --no-token --backup TARGET` (see docs/one-host.md)."
+        )
+    for program, package in _PACKAGE_BY_PROGRAM.items():
+        if find_program(program) is None:
+            raise UsageError(f"{program} is missing. Install it, as in `apt install {package}`.")
+    for path in (own_program(), Path(__file__)):
+        if not service_can_access(path, os.R_OK):
+            raise UsageError(
+                f"the user {SERVICE_USER} cannot read {path}. Install Stele into a virtual "
+                "environment in /opt/stele, with the umask 022."
+            )
+
+
+def check_adoption(new_unit: str) -> None:
+    """Reject an earlier installation that has changes which this one would undo."""
+    old_unit = read_text(SERVICE_FILE)
+    if added := earlier.added_settings(old_unit, new_unit):
+        raise UsageError(
+            f"{SERVICE_FILE} would lose {', '.join(added)}. Move that into a drop-in with "
+            "`systemctl edit stele`."
+        )
+    for drop_in in SERVICE_FILE.with_suffix(".service.d").glob("*.conf"):
+        if earlier.overrides_command(read_text(drop_in)):
+            raise UsageError(
+                f"{drop_in} replaces the service's command or user. Remove that, and pass its "
+                "options to this command."
+            )
+    for mount in earlier.required_mounts(old_unit):
+        if not mount.is_mount():
+            raise UsageError(f"the service needs a disk at {mount}, but there is none. Mount it.")
+    is_other_file = PROGRAM_LINK.is_file() and not PROGRAM_LINK.is_symlink()
+    is_other_file = is_other_file and own_program() != PROGRAM_LINK
+    if is_other_file and not earlier.is_wrapper(read_text(PROGRAM_LINK)):
+        raise UsageError(
+            f"{PROGRAM_LINK} is not the wrapper of this host's service, and may lead to another "
+            "cluster. If this host should run a node, remove that file."
+        )
+
+
+def read_own_settings(directory: Path) -> ClusterSettings | None:
+    """Return the settings of the cluster in a data directory, if it has one."""
+    var = ClusterDirectory(directory)
+    with acting_as(owner_of(directory)):
+        return read_cluster_file(var.cluster_file) if var.has_cluster() else None
+
+
+def check_node(served: Served, own: ClusterSettings | None, *, is_started: bool) -> None:
+    """Check the settings and the ports of ``stele serve``."""
+    if served.config and served.config.exists() and not service_can_access(served.config, os.R_OK):
+        raise UsageError(
+            f"the user {SERVICE_USER} cannot read {served.config}, which each start needs. Move it "
+            "to /etc/stele, with the mode 0644."
+        )
+    port = own.node[0].http_port if own else served.port or PORT_DEFAULT
+    if served.port not in (None, port):
+        raise UsageError(f"the node in {served.directory} has the port {port}. Pass --port {port}.")
+    cluster_id = (own or ClusterIdentity()).cluster_id
+    planned = plan_single_node(cluster_id=cluster_id, port=port, config=served.config, secure=True)
+    if not is_started:
+        ports = node_ports(planned.node)
+        check_ports_free(
+            [(ANY_IPV4 if served.public else host, port, name) for host, port, name in ports],
+            "`stele down` if it is a node" if own else "choose other ports with --port",
+        )
+
+
+def check_backup(
+    served: Served, own: ClusterSettings | None, key_file: Path | None, ca_key_file: Path | None
+) -> Manifest | None:
+    """Check that the target can be reached, and fits the keys. Returns its manifest, if any."""
+    assert served.backup is not None
+    var = ClusterDirectory(served.directory)
+    if key_file:
+        keys = read_keys(key_file)
+    else:
+        with acting_as(owner_of(var.root)):
+            keys = startup.read_own_keys(var)
+    storage = storage_at(served.backup, keys)
+    path = None if is_url(served.backup) else Path(served.backup)
+    if path and not (path.parent.is_dir() and service_can_access(path.parent, os.X_OK)):
+        raise UsageError(
+            f"{path.parent} does not exist, or the user {SERVICE_USER} cannot enter it. Check the "
+            "location of the backup, and that its disk or share is mounted."
+        )
+    with (
+        explain_write_errors(storage, "check the location of the backup, and its credentials"),
+        acting_as(owner_of(path or Path("/"))),
+    ):
+        manifest = read_manifest(storage)
+        if manifest is None:
+            _check_new_target(
+                storage, must_restore=bool(key_file or ca_key_file or (keys and not own))
+            )
+            return None
+    if own and own.cluster_id != manifest.cluster_id:
+        raise UsageError(
+            f"{var.root} has another cluster than the backup in {storage}. To restore that backup, "
+            "stop the service and empty the directory. Otherwise choose another --backup."
+        )
+    if key_file or not own:
+        identity = startup.require_identity(var, storage, manifest)
+        if ca_key_file:
+            startup.read_saved_ca_key(ca_key_file, manifest, identity)
+    return manifest
+
+
+def _check_new_target(storage: Storage, *, must_restore: bool) -> None:
+    if must_restore:
+        raise UsageError(
+            f"there is a key for a restore, but {storage} has no backup. Check the location, and "
+            "that its disk or share is mounted."
+        )
+    exists = is_url(str(storage)) or Path(str(storage)).exists()
+    if exists and any(not name.startswith(".") for name in storage.top_level_names()):
+        raise UsageError(f"{storage} has files, but no backup. Choose an empty location.")

@@ -1,0 +1,141 @@
+"""Reads what an earlier installation has set up. This module does no IO.
+
+The guide of release 0.8.0 had the operator write a unit with ``stele unit``, a wrapper script and
+two cron jobs. Whatever the operator has added to those is kept, or makes the installation fail.
+"""
+
+import re
+import shlex
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cluster.errors import UsageError
+from cluster.install.defaults import SERVICE_FILE
+from cluster.install.users import SERVICE_USER
+
+#: The settings that only some of Stele's units have.
+_OPTIONAL_SETTINGS: Final = frozenset(
+    {
+        *("EnvironmentFile", "ExecStartPre", "LoadCredential", "ProtectHome", "ProtectSystem"),
+        *("ReadOnlyPaths", "ReadWritePaths", "StateDirectory", "StateDirectoryMode"),
+    }
+)
+_WRAPPER_PATTERN: Final = re.compile(
+    r"#!/bin/sh\n(if \[ -e /etc/stele/s3\.env \]; then set -a; \. /etc/stele/s3\.env; fi\n)?"
+    r'exec runuser -u stele -- \S+/stele --cluster \S+ "\$@"\s*'
+)
+_SCHEDULE: Final = r"(?:\S+\s+){5}root\s+"
+_TOKEN_JOB_PATTERN: Final = re.compile(
+    _SCHEDULE + r't=\$\(stele token new [^)]+\) && echo "\$t" > (/[\w./-]+)\s*'
+)
+_CHECK_JOB_PATTERN: Final = re.compile(
+    _SCHEDULE + r'out=\$\( \(stele doctor && stele backup verify \S+\) 2>&1\) \|\| echo "\$out"\s*'
+)
+_NO_JOB_PATTERN: Final = re.compile(r"\s*(#.*|\w+\s*=.*)?\s*")
+
+
+class Served(NamedTuple):
+    """The options of a host that runs ``stele serve``."""
+
+    directory: Path
+    backup: str | None = None
+    port: int | None = None
+    public: bool = False
+    config: Path | None = None
+    interval_s: float | None = None
+
+
+class Joined(NamedTuple):
+    """A host that runs a node file."""
+
+    file: Path
+
+
+def _settings(unit: str) -> list[tuple[str, str]]:
+    return re.findall(r"(?m)^\s*(\w+)\s*=\s*(.*)$", unit.replace("\\\n", " "))
+
+
+def _words(value: str) -> list[str]:
+    return [word.replace("%%", "%").replace("$$", "$") for word in shlex.split(value)]
+
+
+def parse_unit(unit: str) -> Served | Joined:
+    """Return the options of a unit that ``stele unit`` has printed. Raises UsageError."""
+    try:
+        return _parse_service(dict(_settings(unit)))
+    except ValueError as error:
+        raise UsageError(
+            f"cannot adopt {SERVICE_FILE}, because {error}. Change that, or keep managing this "
+            "host with `stele unit`."
+        ) from None
+
+
+def _parse_service(settings: dict[str, str]) -> Served | Joined:
+    command = settings.get("ExecStart", "")
+    if settings.get("User") != SERVICE_USER:
+        raise ValueError(f"its user is not {SERVICE_USER}")
+    if found := re.search(r"/stele run (\S+) --directory /var/lib/stele'?$", command):
+        return Joined(Path(found[1]))
+    words = _words(command)
+    if "serve" not in words[:-1]:
+        raise ValueError("it does not run `stele serve DIR`")
+    return _parse_serve(*words[words.index("serve") + 1 :])
+
+
+def _parse_serve(directory: str, *options: str) -> Served:
+    served, words = Served(Path(directory)), iter(options)
+    for word in words:
+        name, equals, value = word.partition("=")
+        if name in ("--backup", "--port", "--config", "--interval", "--ca-key") and not equals:
+            value = next(words, "")
+        if name == "--backup":
+            served = served._replace(backup=value)
+        elif name == "--port":
+            served = served._replace(port=int(value))
+        elif name == "--public":
+            served = served._replace(public=True)
+        elif name == "--config":
+            served = served._replace(config=Path(value))
+        elif name == "--interval":
+            served = served._replace(interval_s=float(value))
+        # Only a restore reads --ca-key.
+        elif name not in ("--secure", "--no-token", "--ca-key"):
+            raise ValueError(f"`stele install` would drop its option {name}")
+    return served
+
+
+def required_mounts(unit: str) -> list[Path]:
+    """Return the mount points without which a unit does not start."""
+    commands = (value for name, value in _settings(unit) if name == "ExecStartPre")
+    return [Path(_words(command)[1]) for command in commands if command.startswith("+mountpoint ")]
+
+
+def added_settings(old_unit: str, new_unit: str) -> list[str]:
+    """Return the names of the settings that only an operator can have added to a unit."""
+    old, new = ({name for name, _ in _settings(unit)} for unit in (old_unit, new_unit))
+    return sorted(old - new - _OPTIONAL_SETTINGS)
+
+
+def overrides_command(drop_in: str) -> bool:
+    return any(name in ("ExecStart", "User") for name, _ in _settings(drop_in))
+
+
+def is_wrapper(script: str) -> bool:
+    return _WRAPPER_PATTERN.fullmatch(script) is not None
+
+
+def token_files_of(crontab: str) -> list[Path]:
+    """Return the files into which the guide's jobs write a new token."""
+    jobs = map(_TOKEN_JOB_PATTERN.fullmatch, crontab.splitlines())
+    return [Path(job[1]) for job in jobs if job]
+
+
+def without_replaced_jobs(crontab: str, token_files: list[Path]) -> str:
+    """Remove the guide's check, and its jobs for ``token_files``. Returns "" if no job is left."""
+    kept = [
+        line
+        for line in crontab.splitlines(keepends=True)
+        if not _CHECK_JOB_PATTERN.fullmatch(line)
+        and {*token_files}.isdisjoint(token_files_of(line))
+    ]
+    return "" if all(map(_NO_JOB_PATTERN.fullmatch, kept)) else "".join(kept)

@@ -1,0 +1,75 @@
+"""The service's user, and access to files with another user's rights."""
+
+import os
+import pwd
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+SERVICE_USER: Final = "stele"
+
+
+class User(NamedTuple):
+    """The ids with which a process accesses files."""
+
+    uid: int
+    gid: int
+
+
+#: Until the service's user exists, this one has the same rights.
+_NOBODY: Final = User(65534, 65534)
+
+
+def find_service_user() -> User | None:
+    try:
+        entry = pwd.getpwnam(SERVICE_USER)
+    except KeyError:
+        return None
+    return User(entry.pw_uid, entry.pw_gid)
+
+
+def service_user() -> User:
+    """Return the service's user, which an earlier change has created."""
+    user = find_service_user()
+    assert user is not None
+    return user
+
+
+def groups_of(user: User) -> list[int]:
+    try:
+        return os.getgrouplist(pwd.getpwuid(user.uid).pw_name, user.gid)
+    except KeyError:
+        return []
+
+
+def owner_of(path: Path) -> User:
+    """Return the owner of a path, or this user if it does not exist. Raises OSError."""
+    try:
+        found = path.stat()
+    except FileNotFoundError:
+        return User(os.geteuid(), os.getegid())
+    return User(found.st_uid, found.st_gid)
+
+
+@contextmanager
+def acting_as(user: User) -> Iterator[None]:
+    """Make root access files as ``user`` does."""
+    if user.uid == os.geteuid():
+        yield
+        return
+    gid, groups = os.getegid(), os.getgroups()
+    os.setgroups(groups_of(user))
+    os.setegid(user.gid)
+    os.seteuid(user.uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(gid)
+        os.setgroups(groups)
+
+
+def service_can_access(path: Path, mode: int) -> bool:
+    with acting_as(find_service_user() or _NOBODY):
+        return os.access(path, mode, effective_ids=True)

@@ -1,0 +1,65 @@
+"""Changes to a host's files can be repeated, and lose nothing of the operator's."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from cluster.errors import CommandError
+from cluster.install import changes
+from cluster.install.users import User
+
+
+def apply(planned):
+    planned = list(planned)
+    for change in planned:
+        change.apply()
+    return planned
+
+
+def test_a_file_is_written_once_and_its_difference_shown(tmp_path):
+    path = tmp_path / "unit"
+    path.write_text("same\nold\n")
+    [change] = apply(changes.file(path, "same\nnew\n"))
+    assert change.diff == "- old\n+ new"
+    assert path.read_text() == "same\nnew\n"
+    assert not apply(changes.file(path, "same\nnew\n"))
+    assert apply(changes.file(path, ""))
+    assert not path.exists()
+    assert not apply(changes.file(path, ""))
+
+
+def test_each_replaced_version_is_kept_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(changes, "COPIES_DIRECTORY", copies := tmp_path / "copies")
+    for text in ("first", "first", "second"):
+        (tmp_path / "unit").write_text(text)
+        apply(changes.copy_of(tmp_path / "unit"))
+    assert [path.read_text() for path in sorted(copies.iterdir())] == ["first", "second"]
+
+
+def test_a_link_replaces_a_wrapper_despite_an_interrupted_attempt(tmp_path):
+    (path := tmp_path / "stele").write_text("wrapper")
+    (tmp_path / ".stele.new").symlink_to("elsewhere")
+    assert apply(changes.link(path, Path("/opt/stele/bin/stele")))
+    assert path.readlink() == Path("/opt/stele/bin/stele")
+    assert not apply(changes.link(path, Path("/opt/stele/bin/stele")))
+
+
+def test_a_failed_program_is_named_with_its_error():
+    with pytest.raises(CommandError, match=r"`sh -c .*` failed: no space\. Fix that"):
+        changes.run("sh", "-c", "echo no space. >&2; exit 3")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_handing_over_a_backup_follows_no_link(tmp_path, monkeypatch):
+    for module in ("changes", "users"):
+        monkeypatch.setattr(f"cluster.install.{module}.find_service_user", lambda: User(777, 777))
+    (layer := tmp_path / "backup" / "layer").mkdir(parents=True)
+    (others := tmp_path / "others").mkdir()
+    for file in (layer / "part", others / "file"):
+        file.touch()
+    (layer / "to-directory").symlink_to(others)
+    (layer / "to-file").symlink_to(others / "file")
+    assert apply(changes.restored_backup(layer.parent, may_be_in_use=False))
+    assert {path.lstat().st_uid for path in (layer.parent, layer, *layer.iterdir())} == {777}
+    assert {path.stat().st_uid for path in (others, others / "file")} == {0}

@@ -19,7 +19,7 @@ from tests.support.tutorial import ISOLATED, bash
 pytestmark = pytest.mark.cluster
 
 SECTIONS = (
-    "docs/three-hosts.md#from-three-bare-hosts-to-a-cluster",
+    "docs/reference/clusters.md#from-three-bare-hosts-to-a-cluster",
     "docs/operate.md#prometheus",
     "docs/operate.md#changing-settings",
     "docs/operate.md#rolling-upgrade",
@@ -31,7 +31,10 @@ mkdir -p etc/prometheus root@127.0.1.{1,2,3,9}/{tmp,opt,etc/systemd/system}
 make() { mkdir dist; touch dist/stele.pyz; }
 scp() { cp "${@/://}"; }
 ssh() (cd "$1"; shift; eval "$*")
-python3() { test -f "$1" && ln -sfn "$PWD/../.venv" "$2"; }
+python3() {
+  test -f "$1"
+  if [ "$2" = install ]; then systemctl restart; else ln -sfn "$PWD/../.venv" "$2"; fi
+}
 useradd() { :; }
 prometheus() { test -s "${1#*=}"; }
 systemctl() {

@@ -31,7 +31,8 @@ def main(
         raise typer.BadParameter(f"the history has no operation on {document or 'any document'}")
     if document is not None:
         print_history(operations, operations[0])
-    if not print_violations(checker.check(operations, saved.target)):
+    judgement = checker.judge(operations, saved.target, saved.disruptions)
+    if not print_violations(judgement.violations):
         raise typer.Exit(1)
     print_raw(f"no violation in {len(operations):,} operations")
 

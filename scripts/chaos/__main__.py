@@ -26,6 +26,7 @@ from kvnode.config.secret import read_secret
 from kvnode.topology.ids import derive_tenant_id_xor_mask, id_from_idempotency_key
 from scripts.chaos.plan import DESTRUCTIVE, BadPlan, as_text, parse, parse_kinds, random_plan
 from scripts.chaos.runner import RECOVERY_TIMEOUT_S, PlanRunner
+from scripts.chaos.story import print_faults, print_guarantees
 from scripts.command import run
 from scripts.stage.backups import running_follower
 from scripts.stage.cluster import NODES_MAX, REUSE_CONFIG, ClusterError, redis_config
@@ -38,6 +39,7 @@ from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.report import print_raw, say
 from scripts.stage.sickness import CannotSicken, preloaded
 from scripts.stage.workload.history import Document, Operation
+from scripts.stage.workload.process import Stop
 
 _RETENTION_S: Final = 12.0
 _ERASURE_DEADLINE_S: Final = 4.0
@@ -153,10 +155,16 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
         check_backup = stack.enter_context(running_follower(cluster))
         load = stack.enter_context(running_load(target, save_in=cluster.directory))
         monitor = LoadMonitor({"clients": load}, runner.describe_active)
+        say("each line counts one second of the requests that Stele's client retries")
         monitor.run_step("faults are injected", lambda: runner.run_plan(plan, duration_s))
+        load.run(Stop())
+        load.disruptions = [*cluster.stalls, *(done.disruption for done in runner.finished)]
         converge = partial(cluster.wait_converged, RECOVERY_TIMEOUT_S)
         if passed := monitor.end(converge, _files_of(cluster)):
             check_backup()
+        judgement = monitor.judgements["clients"]
+        print_faults(runner.finished, load.history, judgement.stale_reads)
+        print_guarantees(judgement)
         return passed
 
 

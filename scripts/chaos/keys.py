@@ -148,7 +148,7 @@ class Rounds:
             finally:
                 runner.stop()
             injecting.result()
-        counts = Counter(fault.kind.value for fault in runner.finished)
+        counts = Counter(done.fault.kind.value for done in runner.finished)
         say(f"faults: {', '.join(f'{n} {kind}' for kind, n in counts.most_common()) or 'none'}")
         cluster.wait_converged(RECOVERY_TIMEOUT_S)
 
@@ -199,7 +199,7 @@ def _run(cluster: ProxiedCluster, keys: int, rounds: int, seed: int) -> bool:
         raced = list(load.history)
         directories = [*map(cluster.var.node_directory, cluster.nodes)]
         violations = playing.violations
-        violations += final_checks(load, Files(lambda: directories, _ERASURE_DEADLINE_S))
+        violations += final_checks(load, Files(lambda: directories, _ERASURE_DEADLINE_S)).violations
     print_kinds(raced, target, only_sent=True)
     _print_costs(samples)
     for finding, rules in _FINDINGS.items():

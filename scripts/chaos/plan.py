@@ -7,6 +7,8 @@ Rules
 2. Transient faults may overlap. Their duration is within DURATION_S, and a node then gets REST_S
    without faults, so that its peers do not give up waiting for it.
 3. Faults that destroy a replica or stress a disk (DESTRUCTIVE) occur one at a time.
+4. If disks may be slow, a plan opens with one slow disk and no other fault. Most other faults allow
+   stale reads, so random ones would seldom show whether a slow replica hides a delete.
 """
 
 import random
@@ -22,6 +24,7 @@ from scripts.stage.faults import Fault, Kind
 WARMUP_S: Final = 3.0
 DURATION_S: Final = (1.0, 6.0)
 REST_S: Final = 4.0
+_OPENING_S: Final = 5.0
 _GAP_S: Final = (0.5, 4.0)
 _DESTRUCTIVE_GAP_S: Final = (10.0, 25.0)
 
@@ -58,6 +61,10 @@ def random_plan(
     faults: list[Fault] = []
     free_s = dict.fromkeys(nodes, 0.0)
     at_s = WARMUP_S
+    if Kind.SLOW_DISK in kinds and at_s < duration_s:
+        faults.append(Fault(at_s, Kind.SLOW_DISK, (rng.choice(nodes),), _OPENING_S))
+        at_s += _OPENING_S
+        free_s[faults[0].nodes[0]] = at_s + REST_S
     while transient and (at_s := round(at_s + rng.uniform(*_GAP_S), 1)) < duration_s:
         kind, lasts_s = rng.choice(transient), round(rng.uniform(*DURATION_S), 1)
         targets = _choose_targets(rng, kind, nodes)

@@ -4,18 +4,40 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Final
+from typing import Final, NamedTuple
 
 from scripts.chaos.plan import DESTRUCTIVE
-from scripts.stage.faults import Fault, Faults
+from scripts.stage.disruptions import Disruption
+from scripts.stage.faults import Fault, Faults, Kind
 from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.report import say
 from scripts.stage.sickness import Sickness
+from scripts.stage.workload.history import Operation
 
 #: A busy machine heals slowly, because background work yields to all other work.
 RECOVERY_TIMEOUT_S: Final = 300.0
 #: A fault is skipped if it would start more than this much later than planned.
 _OVERDUE_S: Final = 1.0
+#: Longer than any run. A saved history is JSON, which has no infinity.
+_FOR_GOOD_S: Final = 1e9
+
+
+class Injected(NamedTuple):
+    """A fault that was injected and undone, with its times on the clock of the history."""
+
+    fault: Fault
+    from_s: float
+    until_s: float
+
+    @property
+    def disruption(self) -> Disruption:
+        nodes = self.fault.nodes if self.fault.stops_processes else ()
+        # A node may find a flipped bit at any later time, and then restarts with an empty disk.
+        until_s = self.until_s + _FOR_GOOD_S if self.fault.kind is Kind.DAMAGE else self.until_s
+        return Disruption(self.from_s, until_s, nodes)
+
+    def overlaps(self, request: Operation) -> bool:
+        return request.started_s < self.until_s and self.from_s < request.ended_s
 
 
 class PlanRunner:
@@ -30,8 +52,7 @@ class PlanRunner:
         self._faults = Faults(cluster, sickness)
         #: The faults that are currently active.
         self._active: dict[Fault, None] = {}
-        #: The faults that were injected and undone.
-        self.finished: list[Fault] = []
+        self.finished: list[Injected] = []
 
     def run_plan(self, plan: Sequence[Fault], duration_s: float) -> None:
         """Run a plan for ``duration_s``, and undo every fault. Raises ClusterError."""
@@ -50,13 +71,11 @@ class PlanRunner:
                         self._inject(fault)
                         self._cluster.wait_settled(RECOVERY_TIMEOUT_S)
                     elif time.monotonic() > started_s + fault.at_s + _OVERDUE_S:
-                        say(f"{fault} is skipped: a destructive fault delayed it")
+                        say(f"skipped while the cluster was healing: {fault.describe()}")
                     elif fault.stops_processes and any(
                         map(fault.shares_process, list(self._active))
                     ):
-                        say(
-                            f"{fault} is skipped: an earlier fault on the same node is still active"
-                        )
+                        say(f"skipped while the node had another fault: {fault.describe()}")
                     else:
                         self._active[fault] = None
                         transient.append(threads.submit(self._inject, fault))
@@ -73,11 +92,12 @@ class PlanRunner:
 
     def _inject(self, fault: Fault) -> None:
         self._active[fault] = None
+        from_s = time.time()
         try:
             self._faults.inject_fault(fault)
-            self.finished.append(fault)
+            self.finished.append(Injected(fault, from_s, time.time()))
         finally:
             del self._active[fault]
 
     def describe_active(self) -> str:
-        return ", ".join(map(str, list(self._active)))
+        return "; ".join(fault.describe() for fault in list(self._active))

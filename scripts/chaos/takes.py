@@ -106,7 +106,7 @@ class Races:
         cluster = self._cluster
         cluster.wait_converged(RECOVERY_TIMEOUT_S)
         directories = [*map(cluster.var.node_directory, cluster.nodes)]
-        return final_checks(self._load, Files(lambda: directories, _ERASURE_DEADLINE_S))
+        return final_checks(self._load, Files(lambda: directories, _ERASURE_DEADLINE_S)).violations
 
     def _inject(self, faults: Sequence[tuple[Kind, str]], lasts_s: float) -> None:
         for kind, nodes in faults:

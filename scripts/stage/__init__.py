@@ -6,7 +6,7 @@ mixed.py       a local cluster of different releases, which releases.py builds
 workload/      clients that send every kind of request, and record a history
 load.py        starts the workload here, on a test host or in a container
 final.py       reads back, probes and searches the files after the last fault
-checker.py     judges a history
+checker.py     judges a history; disruptions.py says which faults excuse a stale read
 report.py      prints progress and findings   search.py    searches files for erased content
 faults.py      injects faults into nodes and the network between them
 play.py        runs steps under load, and reports what the clients observed

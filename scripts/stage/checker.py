@@ -10,6 +10,7 @@ Rules
    value must not outlive its TTL.
 2. A failed request with an unknown outcome may take effect at any later time, or never.
 3. A read must reflect an earlier write only if the documentation promises that (``must_see``).
+   What it promises below a quorum depends on the faults, so it is judged only if they are known.
 4. A key holds a series of values, and each is judged on its own. A value gives way to the next only
    after it may have expired or may have been removed, and a request removes at most one of the
    values that were elected in a region.
@@ -17,15 +18,18 @@ Rules
    stored before it started, whatever their consistency level.
 6. A secret is judged like any document. Its withdrawal is a take that returns nothing. A query of
    its status is a read without content, which finds the secret absent unless that is "waiting".
+7. A rule yields every operation that could have broken it, so that the report can count them.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from itertools import combinations, islice
 from math import inf
 from typing import Final, NamedTuple
 
 from scripts.exemptions import Exemptions
+from scripts.stage.disruptions import Disruption, may_hide
 from scripts.stage.workload.history import (
     ABSENT,
     FAILED,
@@ -62,13 +66,29 @@ class Violation(NamedTuple):
         return f"{self.culprit.document.name}: {self.problem} ({self.culprit.kind})"
 
 
+class Judgement(NamedTuple):
+    """The result of checking a history."""
+
+    violations: list[Violation]
+    #: By the name of a rule, the number of operations on which it was checked.
+    checked: Counter[str]
+    #: The reads that missed an acknowledged write, whether or not that was allowed.
+    stale_reads: list[Operation]
+
+
 class DocumentHistory:
     """The operations on one document, and the questions that several rules ask about them."""
 
-    def __init__(self, operations: list[Operation], target: Target) -> None:
-        self.operations, self.target = operations, target
+    def __init__(
+        self,
+        operations: list[Operation],
+        target: Target,
+        disruptions: Sequence[Disruption] | None = None,
+    ) -> None:
+        self.operations, self.target, self._disruptions = operations, target, disruptions
         self.creates = self.with_effect(Effect.CREATE)
-        self.reads = self.with_effect(Effect.READ, Effect.TAKE)
+        #: The reads and takes that got a definite response.
+        self.reads = _definite(self.with_effect(Effect.READ, Effect.TAKE))
         #: The deletes, erasures and takes that may have taken effect.
         self.removals = _possibly_applied(self.with_effect(*_REMOVALS))
         #: For each value that was stored, the operations that acknowledged or returned it, in the
@@ -131,6 +151,26 @@ class DocumentHistory:
     def is_removed_for(self, request: Operation, value: str) -> bool:
         """Whether a request must see the removal of a stored value."""
         return any(self.must_see(request, found) for found in self.acknowledged_removals_of(value))
+
+    def is_visibly_removed_for(self, read: Operation, value: str) -> bool:
+        """Whether a read must see the removal of a stored value, whatever its level and session.
+
+        The erasure of a subject may be acknowledged before every node has applied it.
+        """
+        return self._disruptions is not None and any(
+            removal.ended_s < read.started_s
+            and removal.region == read.region != UNKNOWN_REGION
+            and not removal.subjects
+            and not may_hide(self._disruptions, removal, read)
+            for removal in self.acknowledged_removals_of(value)
+        )
+
+    def stale_reads(self) -> Iterator[Operation]:
+        """Yield the reads that missed a create, or returned a value after its removal."""
+        for read in self.reads:
+            removals = self.acknowledged_removals_of(read.value) if read.value else ()
+            if read.is_stale or any(removal.ended_s < read.started_s for removal in removals):
+                yield read
 
     def values_during(self, request: Operation) -> Iterator[str]:
         """Yield the values that a request may have found live, newest first."""
@@ -214,8 +254,17 @@ class DocumentHistory:
         return is_strict and _share_a_region(request, earlier)
 
 
-#: Yields each operation that breaks the rule, with the problem.
-Rule = Callable[[DocumentHistory], Iterator[tuple[Operation, str]]]
+#: Each operation on which a rule was checked, with its problem, or "" if it keeps the rule.
+Checks = Iterator[tuple[Operation, str]]
+Rule = Callable[[DocumentHistory], Checks]
+
+
+def _problem_if(is_broken: object, problem: str) -> str:
+    return problem if is_broken else ""
+
+
+def _definite(operations: Iterable[Operation]) -> list[Operation]:
+    return [operation for operation in operations if operation.result not in FAILED]
 
 
 def _succeeded(operations: Iterable[Operation]) -> list[Operation]:
@@ -237,79 +286,98 @@ def _reaches(request: Operation, region: str) -> bool:
 # Safety -------------------------------------------------------------------------------------------
 
 
-def responses_are_expected(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def responses_are_expected(history: DocumentHistory) -> Checks:
     for operation in history.operations:
-        if operation.result is Result.UNEXPECTED:
-            yield operation, f"no fault explains the response {operation.detail!r}"
+        problem = f"no fault explains the response {operation.detail!r}"
+        yield operation, _problem_if(operation.result is Result.UNEXPECTED, problem)
 
 
-def content_is_intact(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def content_is_intact(history: DocumentHistory) -> Checks:
     """A read returns only what its own tenant wrote to the document, with its media type."""
     for read in history.reads:
         creates = history.creates_of(read.value)
         if read.value and not creates:
             yield read, "returned content that its tenant never wrote there"
-        elif read.value and read.media_type not in (None, creates[0].media_type):
-            yield read, f"returned the media type {read.media_type!r}"
+        elif read.value:
+            is_changed = read.media_type not in (None, creates[0].media_type)
+            yield read, _problem_if(is_changed, f"returned the media type {read.media_type!r}")
 
 
-def writes_survive(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def writes_survive(history: DocumentHistory) -> Checks:
     """An acknowledged create stays readable until it is removed or expires.
 
     This also finds a delete or take that took effect although its response denied that, and a race
     of takes that everyone lost.
     """
     acknowledged = _succeeded(history.creates)
+    problem = "missed an acknowledged create that no request admits to have removed"
     for read in history.reads:
-        if read.result in ABSENT and any(
+        if any(
             history.must_see(read, create)
             and not history.may_have_ended(create.value, read.ended_s)
             for create in acknowledged
         ):
-            yield read, "missed an acknowledged create that no request admits to have removed"
+            yield read, _problem_if(read.result in ABSENT, problem)
 
 
-def removals_last(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def removals_last(history: DocumentHistory) -> Checks:
     for read in history.reads:
         if read.value and history.is_removed_for(read, read.value):
             yield read, "returned content after its removal was acknowledged"
+        elif any(history.is_removed_for(read, value) for value in history.proofs):
+            yield read, ""
 
 
-def values_never_return(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def removals_are_visible(history: DocumentHistory) -> Checks:
+    """A read needs no quorum and no session to see a removal, even if a replica is slow."""
+    for read in history.reads:
+        if read.quorum is not Quorum.WEAK or read.session or read.is_final:
+            continue
+        if read.value and history.is_visibly_removed_for(read, read.value):
+            yield read, "returned removed content, although no fault allows a stale read"
+        elif any(history.is_visibly_removed_for(read, value) for value in history.proofs):
+            yield read, ""
+
+
+def values_never_return(history: DocumentHistory) -> Checks:
     """A read returns no value that an earlier request has seen replaced."""
     sent_s = {create.value: create.started_s for create in reversed(history.creates)}
     for read in history.reads:
-        if read.value and any(
-            sent_s.get(successor, 0.0) > history.proofs[read.value].ended_s
-            and history.compete(read.value, successor)
-            and any(history.must_see(read, witness) for witness in witnesses)
-            for successor, witnesses in history.witnesses.items()
-        ):
-            yield read, "returned a value after its successor"
+        if read.value and len(history.proofs) > 1:
+            is_replaced = any(
+                sent_s.get(successor, 0.0) > history.proofs[read.value].ended_s
+                and history.compete(read.value, successor)
+                and any(history.must_see(read, witness) for witness in witnesses)
+                for successor, witnesses in history.witnesses.items()
+            )
+            yield read, _problem_if(is_replaced, "returned a value after its successor")
 
 
-def tombstones_are_retained(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def tombstones_are_retained(history: DocumentHistory) -> Checks:
     """A deleted document is reported as deleted, not as unknown, until its tombstone is purged."""
     if not history.removals or any(create.ttl_s for create in history.creates):
         return
     first_s = min(removal.started_s for removal in history.removals)
     purge_s = first_s + history.target.retention_s - history.target.clock_skew_s
+    problem = "found no tombstone within the retention period"
     for read in history.reads:
         if (
-            read.result is Result.NOT_FOUND
+            read.result in (Result.NOT_FOUND, Result.GONE)
             and read.ended_s < purge_s
             and any(history.must_see(read, create) for create in _succeeded(history.creates))
         ):
-            yield read, "found no tombstone within the retention period"
+            yield read, _problem_if(read.result is Result.NOT_FOUND, problem)
 
 
-def values_expire(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def values_expire(history: DocumentHistory) -> Checks:
     for read in history.reads:
         if read.value and history.has_expired_for(read, read.value):
             yield read, "returned content after its TTL"
+        elif any(history.has_expired_for(read, value) for value in history.proofs):
+            yield read, ""
 
 
-def keys_have_one_value(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def keys_have_one_value(history: DocumentHistory) -> Checks:
     """Of two competing values, one has ended before the other is acknowledged or readable."""
     proofs = list(history.proofs.values())
     culprits = [
@@ -323,8 +391,10 @@ def keys_have_one_value(history: DocumentHistory) -> Iterator[tuple[Operation, s
     for region in {create.region for create in history.creates}:
         elected = [proof for proof in proofs if history.is_elected_in(region, proof.value)]
         culprits += islice(_values_beyond_removals(history, elected), 1)
-    if culprits:
-        yield min(culprits, key=lambda proof: proof.ended_s), "the key has two values"
+    first = min(culprits, key=lambda proof: proof.ended_s, default=None)
+    if len({create.value for create in history.creates}) > 1 or first:
+        for proof in proofs:
+            yield proof, _problem_if(proof is first, "the key has two values")
 
 
 def _values_beyond_removals(
@@ -366,59 +436,67 @@ def _values_beyond_removals(
         previous_s = proof.ended_s
 
 
-def takes_have_one_winner(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def takes_have_one_winner(history: DocumentHistory) -> Checks:
     """A value is taken at most once. A Redis DEL is a take that does not reveal its value."""
     taken = set[str]()
     for take in _succeeded(history.with_effect(Effect.TAKE)):
         values = {take.value} if take.value else set(history.values_during(take))
-        if values <= taken and not any(map(history.may_be_stored_twice, values)):
-            yield take, "two takes won the same document"
-        elif len(values - taken) == 1:
+        is_second = values <= taken and not any(map(history.may_be_stored_twice, values))
+        yield take, _problem_if(is_second, "two takes won the same document")
+        if len(values - taken) == 1:
             taken |= values
 
 
 # True outcomes ------------------------------------------------------------------------------------
 
 
-def rejected_creates_have_no_effect(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
-    for value in history.proofs:
-        creates = history.creates_of(value)
-        if creates and not _possibly_applied(creates):
-            yield creates[-1], "a rejected create took effect"
+def rejected_creates_have_no_effect(history: DocumentHistory) -> Checks:
+    if not address_of(history.operations) and not history.proofs:
+        # Without an id or a key, no read could show the effect.
+        return
+    for value, create in {create.value: create for create in history.creates}.items():
+        if not _possibly_applied(history.creates_of(value)):
+            yield create, _problem_if(value in history.proofs, "a rejected create took effect")
 
 
-def creates_lose_only_to_others(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def creates_lose_only_to_others(history: DocumentHistory) -> Checks:
     """A create is told that its key is in use only if another request can have used the key."""
+    problem = "a create without a rival was told that its key is in use"
     for create in history.creates:
-        if (
-            create.result in _REJECTED_FOR_KEY
-            and not history.may_have_expired(create.value, create.ended_s)
-            and not any(removal.started_s < create.ended_s for removal in history.removals)
-            and not any(
-                rival.value != create.value and rival.started_s < create.ended_s
-                for rival in history.creates
+        if create.result in _REJECTED_FOR_KEY:
+            has_rival = (
+                history.may_have_expired(create.value, create.ended_s)
+                or any(removal.started_s < create.ended_s for removal in history.removals)
+                or any(
+                    rival.value != create.value and rival.started_s < create.ended_s
+                    for rival in history.creates
+                )
             )
-        ):
-            yield create, "a create without a rival was told that its key is in use"
+            yield create, _problem_if(not has_rival, problem)
 
 
-def subjects_are_found(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def subjects_are_found(history: DocumentHistory) -> Checks:
     """An erasure reports a subject as unknown only if none of its documents is live."""
-    for erasure in history.with_effect(Effect.ERASE):
-        if erasure.result in ABSENT and any(
-            set(erasure.subjects) & set(create.subjects)
-            and create.ended_s < erasure.started_s
-            and not history.may_have_ended(create.value, erasure.ended_s)
-            for create in _succeeded(history.creates)
-        ):
-            yield erasure, "did not find the subject of a live document"
+    for erasure in _definite(history.with_effect(Effect.ERASE)):
+        if erasure.subjects:
+            is_missed = erasure.result in ABSENT and any(
+                set(erasure.subjects) & set(create.subjects)
+                and create.ended_s < erasure.started_s
+                and not history.may_have_ended(create.value, erasure.ended_s)
+                for create in _succeeded(history.creates)
+            )
+            yield erasure, _problem_if(is_missed, "did not find the subject of a live document")
 
 
-def statuses_are_true(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def statuses_are_true(history: DocumentHistory) -> Checks:
     """A secret's status is never false. The other rules limit when it may be "unknown"."""
     for report in history.operations:
-        if report.status and (reason := _refutation_of_status(history, report)):
-            yield report, f"reported the status {report.status!r}, but {reason}"
+        if report.status:
+            reason = _refutation_of_status(history, report)
+            yield (
+                report,
+                _problem_if(reason, f"reported the status {report.status!r}, but {reason}"),
+            )
 
 
 def _refutation_of_status(history: DocumentHistory, report: Operation) -> str:
@@ -444,95 +522,107 @@ def _refutation_of_status(history: DocumentHistory, report: Operation) -> str:
 # Progress -----------------------------------------------------------------------------------------
 
 
-def ended_keys_are_free(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def ended_keys_are_free(history: DocumentHistory) -> Checks:
     """A put loses only to a live value, or to a delete if deleted keys are not reused."""
+    problem = "the key is blocked: a put was rejected although it had no value"
     for put in history.creates:
-        is_held_by_delete = not history.target.reuses_deleted_keys and any(
-            removal.started_s < put.ended_s for removal in history.removals
-        )
-        if (
-            put.is_put
-            and put.result in _REJECTED_FOR_KEY
-            and not is_held_by_delete
-            and not any(history.values_during(put))
-        ):
-            yield put, "the key is blocked: a put was rejected although it had no value"
+        if put.is_put and put.result in _REJECTED_FOR_KEY:
+            is_held_by_delete = not history.target.reuses_deleted_keys and any(
+                removal.started_s < put.ended_s for removal in history.removals
+            )
+            is_held = is_held_by_delete or any(history.values_during(put))
+            yield put, _problem_if(not is_held, problem)
 
 
-def documents_are_readable(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def documents_are_readable(history: DocumentHistory) -> Checks:
     """After the faults, every region gives a definite response for every document."""
     reads = [read for read in history.with_effect(Effect.READ) if read.is_final]
-    responded = {read.region for read in reads if read.result not in FAILED}
-    if address_of(history.operations) and (silent := history.target.http.keys() - responded):
-        yield history.operations[-1], f"cannot be read in region {', '.join(sorted(silent))}"
+    if address_of(history.operations):
+        silent = history.target.http.keys() - {read.region for read in _definite(reads)}
+        problem = f"cannot be read in region {', '.join(sorted(silent))}"
+        yield history.operations[-1], _problem_if(silent, problem)
 
 
-def documents_can_be_taken(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def documents_can_be_taken(history: DocumentHistory) -> Checks:
     """After the faults, a take gets a definite response, and wins if the document is live."""
-    final = [read for read in history.reads if read.is_final]
-    takes = [take for take in final if take.effect is Effect.TAKE]
+    takes = [take for take in history.with_effect(Effect.TAKE) if take.is_final]
     if not takes:
         return
     is_live = any(
-        read.value and not history.may_have_expired(read.value, takes[-1].ended_s) for read in final
+        read.is_final and read.value and not history.may_have_expired(read.value, takes[-1].ended_s)
+        for read in history.reads
     )
     if takes[-1].result in FAILED:
         yield takes[-1], "cannot be taken after the faults have ended"
-    elif is_live and not _possibly_applied(takes):
-        yield takes[-1], "can be read, but not taken"
+    else:
+        is_stuck = is_live and not _possibly_applied(takes)
+        yield takes[-1], _problem_if(is_stuck, "can be read, but not taken")
 
 
-def secrets_settle(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def secrets_settle(history: DocumentHistory) -> Checks:
     """After the faults and a take, a secret's status names its end, until that may be purged."""
     last, target = history.operations[-1], history.target
-    if last.is_final and last.document.secret and last.result is not Result.GONE:
+    if last.is_final and last.document.secret:
         purge_s = history.creates[0].started_s + target.retention_s - target.clock_skew_s
-        if last.result is not Result.NO_VALUE or last.ended_s < purge_s:
-            yield last, "its end is not reported after the faults have ended"
+        is_purged = last.result is Result.NO_VALUE and last.ended_s >= purge_s
+        is_settled = last.result is Result.GONE or is_purged
+        yield (
+            last,
+            _problem_if(not is_settled, "its end is not reported after the faults have ended"),
+        )
 
 
-def free_keys_can_be_set(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+def free_keys_can_be_set(history: DocumentHistory) -> Checks:
     """After the faults, a key accepts a create if it has no record, or if it may be reused."""
     last = history.operations[-1]
-    if (
-        last.is_final
-        and last.effect is Effect.CREATE
-        and last.result not in (Result.OK, Result.GONE)
-    ):
-        yield last, "the key is blocked: it can be neither read nor set"
+    if last.is_final and last.effect is Effect.CREATE:
+        is_blocked = last.result not in (Result.OK, Result.GONE)
+        yield last, _problem_if(is_blocked, "the key is blocked: it can be neither read nor set")
 
 
-RULES: Final[Sequence[Rule]] = (
-    responses_are_expected,
-    content_is_intact,
-    writes_survive,
-    removals_last,
-    values_never_return,
-    tombstones_are_retained,
-    values_expire,
-    keys_have_one_value,
-    takes_have_one_winner,
-    rejected_creates_have_no_effect,
-    creates_lose_only_to_others,
-    subjects_are_found,
-    statuses_are_true,
-    ended_keys_are_free,
-    documents_are_readable,
-    documents_can_be_taken,
-    secrets_settle,
-    free_keys_can_be_set,
-)
+#: Each rule, with the guarantee that it checks.
+RULES: Final[Mapping[Rule, str]] = {
+    writes_survive: "An acknowledged create is not lost",
+    removals_last: "A delete holds for quorum reads, sessions, and in the end",
+    removals_are_visible: "A delete is visible at any level, despite one faulty node",
+    takes_have_one_winner: "A document or secret is taken at most once",
+    content_is_intact: "A read returns exactly what its own tenant wrote",
+    keys_have_one_value: "A contested key has one value at a time",
+    values_never_return: "A key's value never returns after its successor",
+    values_expire: "No document outlives its TTL",
+    tombstones_are_retained: "A tombstone lasts for its retention period",
+    responses_are_expected: "No error occurs that a fault does not explain",
+    rejected_creates_have_no_effect: "A rejected create has no effect",
+    creates_lose_only_to_others: "A create loses its key only to another request",
+    ended_keys_are_free: "A put is rejected only while its key is held",
+    subjects_are_found: "An erasure finds its subject's documents",
+    statuses_are_true: "A secret's status is true",
+    documents_are_readable: "After the faults, every document can be read",
+    documents_can_be_taken: "After the faults, every live document can be taken",
+    free_keys_can_be_set: "After the faults, every free key can be set",
+    secrets_settle: "After the faults, every secret's status names its end",
+}
 
 
-def check(history: Iterable[Operation], target: Target) -> list[Violation]:
-    """Return the violations in a history whose documents were read back at the end."""
-    documents = (DocumentHistory(operations, target) for operations in by_document(history))
-    return [
-        Violation(rule.__name__, problem, culprit, document)
-        for document in documents
-        for rule in RULES
-        for culprit, problem in rule(document)
-    ]
+def judge(
+    history: Iterable[Operation], target: Target, disruptions: Sequence[Disruption] | None = None
+) -> Judgement:
+    """Judge a history whose documents were read back at the end.
+
+    Args:
+        disruptions: All faults during the history, or None if they are unknown.
+    """
+    judgement = Judgement([], Counter(), [])
+    for operations in by_document(history):
+        document = DocumentHistory(operations, target, disruptions)
+        judgement.stale_reads.extend(document.stale_reads())
+        for rule in RULES:
+            for operation, problem in rule(document):
+                judgement.checked[rule.__name__] += 1
+                if problem:
+                    violation = Violation(rule.__name__, problem, operation, document)
+                    judgement.violations.append(violation)
+    return judgement
 
 
 # The history as a whole ---------------------------------------------------------------------------

@@ -264,7 +264,11 @@ class LocalCluster:
         wait_until(lambda: all(map(self._is_settled, self.nodes)), within_s)
 
     def _is_settled(self, node: str) -> bool:
-        status = self.status(node)
+        try:
+            status = self.status(node)
+        except OSError:
+            # A node restarts itself when it finds that its database is corrupt.
+            return False
         # Older releases lack the second field.
         return not (status["hints"] or status.get("catching_up_partitions"))
 

@@ -72,6 +72,32 @@ SICK_DISKS: Final = {
 }
 
 
+#: What each kind of fault does. A field is a node's position, or ``all`` for all its nodes.
+_DESCRIPTIONS: Final = {
+    Kind.KILL: "{all} is killed",
+    Kind.RESTART: "{all} is restarted",
+    Kind.RESTART_ALL: "all nodes are killed",
+    Kind.PAUSE: "{all} is frozen",
+    Kind.ISOLATE: "{all} is cut off",
+    Kind.HALVES: "a partition cuts off {all}",
+    Kind.ONE_WAY: "{0} cannot send to {1}",
+    Kind.FLAP: "{all}'s links flap",
+    Kind.RESET: "the link {0}-{1} keeps resetting",
+    Kind.SLOW: "{all}'s links are slow",
+    Kind.CORRUPT: "{all}'s links flip bits",
+    Kind.WIPE: "{all} loses its disk",
+    Kind.DAMAGE: "a bit flips on {all}'s disk",
+    Kind.AWAY: "{all} misses a tombstone purge",
+    Kind.FILL: "{all}'s disk fills up",
+    Kind.CUT_REGION: "region {0[0]} is cut off",
+    Kind.KILL_REGION: "region {0[0]} is killed",
+    Kind.LOSSY: "{all}'s links lose packets",
+    Kind.SLOW_DISK: "{all}'s disk is slow",
+    Kind.HUNG_DISK: "{all}'s disk hangs",
+    Kind.FULL_DISK: "{all}'s disk rejects writes",
+}
+
+
 class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A fault with its start time, its target nodes and its duration.
 
@@ -93,6 +119,10 @@ class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def shares_process(self, other: "Fault") -> bool:
         """Whether ``other`` is a process fault on one of this fault's nodes."""
         return other.stops_processes and not {*self.nodes}.isdisjoint(other.nodes)
+
+    def describe(self) -> str:
+        """Return a clause that says what happens, such as "a2 is killed"."""
+        return _DESCRIPTIONS[self.kind].format(*self.nodes, all=", ".join(self.nodes))
 
     def __str__(self) -> str:
         between = " > " if self.kind is Kind.ONE_WAY else " "

@@ -1,13 +1,14 @@
 """The checks that follow the last fault: read everything back, probe it, and search the files."""
 
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from scripts.exemptions import Exemptions
 from scripts.stage import checker
-from scripts.stage.checker import Violation
+from scripts.stage.checker import Judgement, Violation
 from scripts.stage.load import Load
 from scripts.stage.report import print_raw, say
 from scripts.stage.search import find_in_database
@@ -43,7 +44,7 @@ class Files(NamedTuple):
     keys: Sequence[Path] = ()
 
 
-def final_checks(load: Load, files: Files | None) -> list[Violation]:
+def final_checks(load: Load, files: Files | None) -> Judgement:
     """Check a workload whose clients have stopped, on a cluster whose replicas have converged."""
     target, documents = load.target, documents_of(load.history)
     obstacle = kinds.ERASE_BY_ID.needs.unmet_by(target)
@@ -53,9 +54,11 @@ def final_checks(load: Load, files: Files | None) -> list[Violation]:
     tenant, region = target.tenants[0], next(iter(target.http))
     spared = load.send_each(kinds.POST, [new_document(tenant, region, has_key=False) for _ in "12"])
     creates = load.history[-len(spared) :]
-    violations = _check_history(load, documents, spared)
-    if late := _wait_for_erasure(load, files):
-        return violations + late
+    judgement = _check_history(load, documents, spared)
+    violations = judgement.violations
+    if late := _wait_for_erasure(load, files, judgement.checked):
+        violations += late
+        return judgement
     # A small database has so few files that rewriting any key range clears all the others too. A
     # range that a node has failed to mark therefore shows only if nothing else is being erased or
     # purged. So two documents are erased last. They have no key, whose vote would mark a range.
@@ -64,10 +67,11 @@ def final_checks(load: Load, files: Files | None) -> list[Violation]:
     violations += checker.check_search(creates, _marks_in(files.directories(), files.keys))
     load.send_each(kinds.ERASE_BY_ID, spared[:1])
     load.run(Probe(spared[1:]))
-    return violations + _wait_for_erasure(load, files)
+    violations += _wait_for_erasure(load, files, judgement.checked)
+    return judgement
 
 
-def _check_history(load: Load, probed: list[Document], spared: list[Document]) -> list[Violation]:
+def _check_history(load: Load, probed: list[Document], spared: list[Document]) -> Judgement:
     load.run(ReadBack(probed + spared))
     load.run(Probe(probed))
     secrets = secrets_of(load.history)
@@ -76,7 +80,7 @@ def _check_history(load: Load, probed: list[Document], spared: list[Document]) -
         f"{len(probed):,} documents and {len(secrets):,} secrets read back, "
         f"{len(load.history):,} operations checked"
     )
-    return checker.check(load.history, load.target)
+    return checker.judge(load.history, load.target, load.disruptions)
 
 
 def _report(exempt: Exemptions) -> None:
@@ -84,8 +88,9 @@ def _report(exempt: Exemptions) -> None:
         say(f"{count:,} documents needed the exemption {name}")
 
 
-def _wait_for_erasure(load: Load, files: Files) -> list[Violation]:
+def _wait_for_erasure(load: Load, files: Files, checked: Counter[str]) -> list[Violation]:
     erased, started_s = checker.erased_marks(load.history, load.target), time.monotonic()
+    checked[checker.check_erasure.__name__] = len(erased)
     while True:
         waited_s, violations = time.monotonic() - started_s, list[Violation]()
         exempt = Exemptions()

@@ -14,6 +14,7 @@ import msgspec
 from scripts.stage import checker, workload
 from scripts.stage.checker import Violation
 from scripts.stage.cluster import ClusterError
+from scripts.stage.disruptions import Disruption
 from scripts.stage.workload.history import Document, Operation, Result, documents_of
 from scripts.stage.workload.kinds import CLIENT_DELETE, Kind
 from scripts.stage.workload.process import (
@@ -66,6 +67,7 @@ class SavedHistory(msgspec.Struct):
 
     target: Target
     operations: list[Operation]
+    disruptions: list[Disruption] | None = None
 
 
 class Load:
@@ -74,6 +76,8 @@ class Load:
     def __init__(self, target: Target, process: subprocess.Popen[bytes]) -> None:
         self.target = target
         self.history: list[Operation] = []
+        #: All faults during the history, if the script that injects them reports them.
+        self.disruptions: list[Disruption] | None = None
         self._process = process
 
     def run(self, command: Command) -> list[Operation]:
@@ -144,7 +148,7 @@ def idle_load(
         finally:
             process.kill()
             if save_in is not None:
-                saved = SavedHistory(load.target, load.history)
+                saved = SavedHistory(load.target, load.history, load.disruptions)
                 (save_in / HISTORY_FILE).write_bytes(msgspec.json.encode(saved))
 
 
@@ -175,7 +179,7 @@ def check_ledger(
     """
     with idle_load(target, launcher) as load:
         reads = load.run(ReadBack(documents_of(written)))
-    return checker.check([*written, *reads], target)
+    return checker.judge([*written, *reads], target).violations
 
 
 def _packed_sources() -> str:

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
 from scripts.stage import checker
-from scripts.stage.checker import Violation
+from scripts.stage.checker import Judgement, Violation
 from scripts.stage.final import Files, final_checks
 from scripts.stage.load import Load
 from scripts.stage.report import print_kinds, print_raw, print_violations, say
@@ -62,6 +62,8 @@ class LoadMonitor:
         self._table = AutoFitTable(("while", *numbers), numbers=numbers)
         #: The count of requests that failed despite the client's retries, by step and message.
         self.failures: Counter[str] = Counter()
+        #: For each workload, the result of the final checks. ``end`` fills it.
+        self.judgements: dict[str, Judgement] = {}
 
     def run_step(self, step: str, action: Callable[[], object]) -> None:
         """Run one step, and record the clients' requests during it."""
@@ -94,9 +96,10 @@ class LoadMonitor:
         while self._status_text is not None and not finished.wait(1.0):
             operations += (latest := self._collect(step, Poll()))
             tally = Tally.of(latest)
+            stale = f"{tally.stale} stale  " if tally.stale else ""
             say(
-                f"{tally.requests:4} requests {tally.failed.total():2} failed "
-                f"{tally.slowest_s * 1000:5.0f} ms {tally.stale:3} stale  {self._status_text()}"
+                f"{tally.requests:4} requests, {tally.failed.total():2} failed, "
+                f"slowest {tally.slowest_s * 1000:4.0f} ms  {stale}{self._status_text()}".rstrip()
             )
 
     def _collect(self, step: str, command: Command) -> list[Operation]:
@@ -122,9 +125,10 @@ class LoadMonitor:
         self._collect("the last requests", Stop())
         settle()
         violations: list[Violation] = []
-        for load in self._loads.values():
+        for name, load in self._loads.items():
             violations += checker.check_coverage(load.history, load.target)
-            violations += final_checks(load, files)
+            self.judgements[name] = final_checks(load, files)
+            violations += self.judgements[name].violations
         for name, load in self._loads.items():
             if len(self._loads) > 1:
                 print_raw(f"{name}:")

@@ -8,6 +8,7 @@ shared cluster file and reach the nodes directly. The proxies run in a separate 
 import asyncio
 import secrets
 import threading
+import time
 from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, Final
@@ -24,9 +25,13 @@ from kvnode.config.template import render_cluster_file
 from kvnode.config.writing import write_credentials_file
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import LocalCluster
+from scripts.stage.disruptions import Disruption
 from scripts.stage.proxy import Network
 
 _CALL_TIMEOUT_S: Final = 30.0
+_HEARTBEAT_S: Final = 0.1
+#: A link that delivers nothing for 0.6 s counts as cut. A request and its response can each stall.
+_STALL_S: Final = 0.3
 
 
 class ProxiedCluster(LocalCluster):
@@ -70,7 +75,10 @@ class ProxiedCluster(LocalCluster):
             )
         addresses = {node.id: (node.host, node.rpc_port) for node in self.settings.node}
         self.network = Network(addresses, f"{seed}")
+        #: The times at which a busy machine has kept the proxies from forwarding anything.
+        self.stalls: list[Disruption] = []
         self._loop = asyncio.new_event_loop()
+        self._loop.call_soon(self._watch_for_stalls, time.time())
         self._proxy_thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._proxy_thread.start()
 
@@ -110,6 +118,12 @@ class ProxiedCluster(LocalCluster):
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._proxy_thread.join()
         self._loop.close()
+
+    def _watch_for_stalls(self, previous_s: float) -> None:
+        now_s = time.time()
+        if now_s - previous_s > _HEARTBEAT_S + _STALL_S:
+            self.stalls.append(Disruption(previous_s, now_s))
+        self._loop.call_later(_HEARTBEAT_S, self._watch_for_stalls, now_s)
 
     def _run_on_loop(self, coroutine: Coroutine[Any, Any, None]) -> None:
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_CALL_TIMEOUT_S)

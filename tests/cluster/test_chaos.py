@@ -1,8 +1,10 @@
 """Short runs of ``make chaos``, ``keys``, ``scenarios`` and ``hosts``, which break clusters."""
 
+import re
 from contextlib import closing
 
 import pytest
+import typer
 
 from scripts.chaos.__main__ import chaos
 from scripts.chaos.keys import main as reuse_keys
@@ -48,7 +50,31 @@ def test_chaos_run_loses_and_resurrects_no_document(tmp_path, monkeypatch, capfd
     assert "PASSED: seed 7" in told
     assert "erased documents are gone from the files" in told
     assert "NOT CHECKED" not in told
+    assert re.search(rf"\d+-\d+ +{plan[0].describe()} +[\d,]+ ", told)
+    assert re.search(r"An acknowledged create is not lost +[1-9][\d,]* +held", told)
     assert (tmp_path / "chaos" / "seed-7.toml").read_text() == as_text(plan)
+
+
+_NEVER_STEP_ASIDE = """
+import sys
+if "kvnode" in sys.orig_argv:
+    from kvnode.replica.partition_states import PartitionStates
+    assert PartitionStates.step_aside
+    PartitionStates.step_aside = lambda self: None
+"""
+
+
+@long
+@pytest.mark.real_starts
+@pytest.mark.needs("cc")
+def test_chaos_run_fails_if_a_slow_replica_keeps_answering_alone(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    (tmp_path / "sitecustomize.py").write_text(_NEVER_STEP_ASIDE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with pytest.raises(typer.Exit):
+        chaos(20.0, 3, 1, 0, "slow-disk", None)
+    assert re.search(r"A delete is visible at any level.* BROKEN", capfd.readouterr().out)
 
 
 @long

@@ -77,6 +77,20 @@ def test_destructive_faults_never_overlap(seed, count):
 
 
 @given(seeds, counts)
+def test_plan_opens_with_a_slow_disk_and_no_other_fault(seed, count):
+    """Otherwise a run would seldom require a slow replica to stop answering alone."""
+    first, second, *_ = drawn(seed, count)
+    assert first.kind is Kind.SLOW_DISK
+    assert second.at_s > first.at_s + first.lasts_s
+
+
+@pytest.mark.parametrize("kind", Kind)
+def test_every_kind_of_fault_is_described_in_words(kind):
+    fault, *_ = random_plan(0, ("a1", "a2", "b1", "b2"), 120.0, [kind], away_s=AWAY_S)
+    assert fault.nodes[0] in fault.describe() or kind in (Kind.RESTART_ALL, *REGION_FAULTS)
+
+
+@given(seeds, counts)
 def test_plan_round_trips_through_text(seed, count):
     """So a plan in a report can be replayed."""
     plan = drawn(seed, count)

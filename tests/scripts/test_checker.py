@@ -8,6 +8,7 @@ import pytest
 
 from scripts.exemptions import Exemptions
 from scripts.stage import checker
+from scripts.stage.disruptions import RECOVERY_S, Disruption
 from scripts.stage.report import print_kinds
 from scripts.stage.workload.kinds import expected_of
 from tests.scripts.histories import (
@@ -41,10 +42,14 @@ put = partial(create, is_put=True)
 REUSE = object()
 
 
-def broken_rules(*steps, **fields):
+def judge(*steps, faults=None):
     """Judge a history. If it starts with REUSE, the cluster reuses deleted keys."""
-    target = msgspec.structs.replace(TARGET, reuses_deleted_keys=steps[0] is REUSE, **fields)
-    found = checker.check(history(*(step for step in steps if step is not REUSE)), target)
+    target = msgspec.structs.replace(TARGET, reuses_deleted_keys=steps[0] is REUSE)
+    return checker.judge(history(*(step for step in steps if step is not REUSE)), target, faults)
+
+
+def broken_rules(*steps, faults=None):
+    found = judge(*steps, faults=faults).violations
     return {violation.rule for violation in found} - {checker.documents_are_readable.__name__}
 
 
@@ -274,16 +279,79 @@ def test_one_value_rule_accepts_conflicts_between_regions_and_finds_a_second_win
 
 
 def test_every_rule_has_a_bad_history():
-    assert {*BAD, checker.documents_are_readable} == set(checker.RULES)
+    tested_below = {checker.documents_are_readable, checker.removals_are_visible}
+    assert {*BAD, *tested_below} == set(checker.RULES)
+
+
+STALE, WEAK_DELETE = read(OK, "x", quorum=WEAK), delete(quorum=WEAK)
+#: The removal starts at second 1, and the read lasts from second 22 to 22.9.
+AFTER_DELETE, AFTER_WEAK_DELETE = [X, delete(), 20, STALE], [X, WEAK_DELETE, 20, STALE]
+
+
+@pytest.mark.parametrize(
+    ("steps", "faults"),
+    [
+        (AFTER_DELETE, []),
+        (AFTER_WEAK_DELETE, []),
+        ([X, take(OK, "x"), STALE], []),
+        ([REUSE, X, delete(), Y, STALE], []),
+        (AFTER_DELETE, [Disruption(10, 30, ("a1",))]),
+        (AFTER_WEAK_DELETE, [Disruption(0, 30, ("a1",))]),
+        (AFTER_DELETE, [Disruption(0, 21.9 - RECOVERY_S), Disruption(23, 30)]),
+        (AFTER_DELETE, [Disruption(0, 5, ("a1", "a2", "a3"))]),
+    ],
+)
+def test_default_read_must_see_a_removal_despite_one_faulty_node(steps, faults):
+    assert broken_rules(*steps, faults=faults) == {checker.removals_are_visible.__name__}
+
+
+@pytest.mark.parametrize(
+    ("steps", "faults"),
+    [
+        (AFTER_DELETE, None),
+        (AFTER_DELETE, [Disruption(22.5, 30)]),
+        (AFTER_DELETE, [Disruption(0, 22.1 - RECOVERY_S)]),
+        (AFTER_DELETE, [Disruption(20, 30, ("a1",)), Disruption(20, 30, ("a2",))]),
+        (AFTER_WEAK_DELETE, [Disruption(0, 2)]),
+        (AFTER_WEAK_DELETE, [Disruption(2, 30, ("a1",))]),
+        ([X, [delete(), STALE]], []),
+        ([X, delete(UNKNOWN), STALE], []),
+        ([X, delete(region="b"), STALE], []),
+        ([OF_ANNA, forget(), STALE], []),
+    ],
+)
+def test_default_read_may_be_stale_where_the_manual_says_so(steps, faults):
+    judgement = judge(*steps, faults=faults)
+    assert broken_rules(*steps, faults=faults) == set()
+    assert judgement.checked[checker.removals_are_visible.__name__] == 0
+
+
+def test_rule_counts_only_the_operations_that_could_have_broken_it():
+    weak = partial(read, quorum=WEAK)
+    steps = [X, read(OK, "x"), weak(NOT_FOUND), delete(), read(GONE), read(UNKNOWN), weak(GONE)]
+    assert judge(*steps, weak(GONE), faults=[]).checked == {
+        "responses_are_expected": 8,
+        "writes_survive": 1,
+        "content_is_intact": 1,
+        "removals_last": 1,
+        "removals_are_visible": 2,
+        "tombstones_are_retained": 1,
+        "documents_are_readable": 1,
+    }
+
+
+def test_allowed_stale_read_is_reported_as_stale():
+    (stale,) = judge(X, read(OK, "x"), delete(), STALE, read(GONE)).stale_reads
+    assert stale.started_s == 3
 
 
 def test_every_document_needs_a_definite_final_read_in_each_region():
     target = msgspec.structs.replace(TARGET, http={"a": [], "b": []})
     steps = [X, final(read(OK, "x")), final(read(NOT_APPLIED, region="b"))]
-    assert [found.problem for found in checker.check(history(*steps), target)] == [
-        "cannot be read in region b"
-    ]
-    assert checker.check(history(*steps, final(read(OK, "x", region="b"))), target) == []
+    (violation,) = checker.judge(history(*steps), target).violations
+    assert violation.problem == "cannot be read in region b"
+    steps.append(final(read(OK, "x", region="b")))
+    assert checker.judge(history(*steps), target).violations == []
 
 
 def test_kind_that_should_have_run_and_never_succeeded_is_a_violation():

@@ -30,6 +30,10 @@ _CREATES_PER_EXPIRING_KEY: Final = 50
 _SECRET_TTL_S: Final = 3600
 #: How many recent secrets are revisited. Fewer would leave no time for a short TTL to pass.
 _RECENT_SECRETS_MAX: Final = 100
+#: A witness removes a document once this many newer ones exist, so that a slow replica has it too.
+_WITNESS_BACKLOG: Final = 8
+#: How many reads follow each of its removals. Each goes to a random node.
+_WITNESS_READS: Final = 3
 _BULK_SIZE: Final = 4
 _DOCUMENTS_PER_PERSON: Final = 3
 #: The longest delay between the requests of a race.
@@ -47,14 +51,16 @@ class Clients:
         self._recent_by_id: deque[Document] = deque(maxlen=_RECENT_MAX)
         self._expiring: deque[Document] = deque()
         self._recent_secrets: deque[Document] = deque(maxlen=_RECENT_SECRETS_MAX)
+        self._witnessed = {region: deque[Document]() for region in self._regions}
         self._is_stopping = False
 
     async def run(self) -> None:
         self._kinds = [kind for kind in KINDS if self._requests.supports(kind)]
         rounds = [self._use_session, self._create, self._revisit, self._reuse_expiring_key] * 2
+        rounds += [self._use_bulk, self._use_secret, self._forget_person, self._witness_removal]
         async with asyncio.TaskGroup() as tasks:
             for region in self._regions:
-                for play in (*rounds, self._use_bulk, self._use_secret, self._forget_person):
+                for play in rounds:
                     tasks.create_task(self._repeat(play, region))
         self._is_stopping = False
 
@@ -92,6 +98,20 @@ class Clients:
         with reader.session(session.token):
             await requests.send(kinds.CLIENT_GET, calls, remote, session=name)
         self._recent_by_id.append(document)
+
+    async def _witness_removal(self, region: str) -> None:
+        """Remove a document, and at once read it at the default level, without a session."""
+        requests, backlog = self._requests, self._witnessed[region]
+        document = self._new_document(region, has_key=False)
+        await requests.send(kinds.CLIENT_CREATE, [Call(document, self._new_content())], region)
+        if document.id:
+            backlog.append(document)
+        if len(backlog) > _WITNESS_BACKLOG:
+            calls = [Call(backlog.popleft())]
+            effect = random.choice((Effect.DELETE, Effect.ERASE, Effect.TAKE))
+            await requests.send(self._choose_kind(calls[0].document, effect), calls, region)
+            reads = (requests.send(kinds.GET_BY_ID, calls, region) for _ in range(_WITNESS_READS))
+            await asyncio.gather(*reads)
 
     async def _create(self, region: str) -> None:
         """Create a document, possibly in a race, and let another tenant try to reach it."""

@@ -415,6 +415,7 @@ SET_NX: Final = _put(
     "Redis SET NX", _CREATE, _single(_redis, "SET", nx=True), _EVERY_REGION, _REDIS,
     is_exclusive=True,
 )  # fmt: skip
+GET_BY_ID: Final = Kind("GET by id", _READ, _http("GET /documents/{id}"))
 GET_BY_KEY: Final = _keyed(
     "GET by key, each_quorum", _READ, _http(f"GET /documents?key={{key}}&{_EACH_QUORUM}"),
     _EVERY_REGION,
@@ -462,6 +463,7 @@ KINDS: Final = (
 
     CLIENT_GET,
     BULK_GET,
+    GET_BY_ID,
     Kind("GET by id, quorum", _READ, _http(f"GET /documents/{{id}}?{_QUORUM}"), _REGION),
     _keyed("GET by key, quorum", _READ, _http(f"GET /documents?key={{key}}&{_QUORUM}"), _REGION),
     GET_BY_KEY,

@@ -15,8 +15,9 @@ _QUICK = ("clock", "unread")
     "name",
     [name if name in _QUICK else pytest.param(name, marks=pytest.mark.slow) for name in SCOPES],
 )
-def test_scope_has_only_accepted_losses_and_still_has_its_own(name):
+def test_scope_has_only_accepted_losses_and_still_has_its_own(name, record_property):
     search = Search(SCOPES[name]).run()
+    record_property("states", search.state_count)
     traces = [search.trace(fault) for fault in search.faults if not isinstance(fault, Loss)]
     assert not traces, "\n".join(traces)
     outdated = [loss for loss in Loss if loss.scope == name and loss not in search.faults]

@@ -27,11 +27,11 @@ class Release(NamedTuple):
     accepts_handshake: bool = True
 
 
-LAST_RELEASE: Final = Release("89b40ba6", (0, 7), format=8)
+LAST_RELEASE: Final = Release("4734d9cc", (0, 8), format=8)
 #: The oldest release whose nodes share a cluster with this tree's. Older clusters go through it.
 OLDEST_PEER: Final = Release("7647c1ab", (0, 6), format=8)
 #: The releases from which a rolling upgrade leads to this tree.
-PEERS: Final = (LAST_RELEASE, OLDEST_PEER)
+PEERS: Final = (LAST_RELEASE, Release("89b40ba6", (0, 7), format=8), OLDEST_PEER)
 #: The releases whose data this tree opens, by commit.
 RELEASES: Final = {
     release.commit: release

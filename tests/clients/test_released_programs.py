@@ -48,7 +48,12 @@ OUTDATED_IN_0_6 = (
         for client in ("python", "asyncio", "javascript")
     ),
 )
-OUTDATED = {"9f7d4212": OUTDATED_IN_0_5, "7647c1ab": OUTDATED_IN_0_6, "89b40ba6": ()}
+OUTDATED = {
+    "9f7d4212": OUTDATED_IN_0_5,
+    "7647c1ab": OUTDATED_IN_0_6,
+    "89b40ba6": (),
+    "4734d9cc": (),
+}
 #: The suites compare the clients with these internal modules of the server, which have moved.
 MOVED = {
     r"docservice\.http(?=\.routing|\.problems| import bodies)": "docservice.http.wire",

@@ -9,7 +9,8 @@ Rules
 4. Every line is either used, blank, a header or rejected. No entry is skipped.
 5. Other columns are ignored, unless one seems to name the tenant. Tenants may use the same keys, so
    ignoring that column would erase another tenant's documents.
-6. A list is read as a stream, so that the caller can stop at its limit.
+6. A list is read as a stream, so that the caller can stop at its limit. Only a line or a JSON
+   value is held in memory, and their sizes are limited.
 """
 
 import csv
@@ -21,7 +22,7 @@ from functools import lru_cache
 from itertools import chain, islice
 from typing import Final, Literal, NamedTuple
 
-from cluster.encodings import format_value
+from cluster.encodings import count_line_breaks, format_value
 from cluster.errors import UsageError
 from cluster.loading import formats, jsonfiles, tables
 from cluster.loading.documents import FilePosition, RejectedInput
@@ -52,6 +53,10 @@ _COUNTED_PROBLEMS_MAX: Final = 10_000
 _HEAD_BLOCKS: Final = 16
 #: A JSON object is parsed again for each piece that it spans, and one object may hold a whole list.
 _JSON_PIECE_CHARS_MIN: Final = 8 * 1024 * 1024
+#: Enough for a row of an export with the largest document.
+_LINE_CHARS_MAX: Final = 8 * 1024 * 1024
+#: Four times the documents of one erasure.
+_COMMAS_PER_OBJECT_MAX: Final = 4_000_000
 
 
 class ListFormat(StrEnum):
@@ -132,19 +137,33 @@ def _split(
     if file_format is ListFormat.JSON:
         # A number that was split between two pieces would be read as two keys.
         pieces = map(str.encode, _cut_after(",\n", blocks, _JSON_PIECE_CHARS_MIN))
-        return jsonfiles.read_objects(name, pieces, WHOLE_TEXT_BYTES_MAX, options.columns[0])
+        return jsonfiles.read_objects(
+            name, pieces, WHOLE_TEXT_BYTES_MAX, options.columns[0], _COMMAS_PER_OBJECT_MAX
+        )
     lines = (line for text in _cut_after("\r\n", blocks) for line in io.StringIO(text, newline=""))
     split = _split_table if file_format is ListFormat.CSV else _split_lines
     return split(name, head, lines, options)
 
 
 def _cut_after(separators: str, blocks: Iterable[str], chars_min: int = 0) -> Iterator[str]:
-    """Yield the same text in pieces that end with one of the separators, except for the last."""
+    """Yield the same text in pieces that end with one of the separators, except for the last.
+
+    Raises UnreadableFileError if the separators are too far apart.
+    """
     pending: list[str] = []
-    size = 0
+    size = unseparated = 0
+    line = 1
     for block in blocks:
-        size += len(block)
-        if size >= chars_min and (end := 1 + max(map(block.rfind, separators))):
+        size, end = size + len(block), 1 + max(map(block.rfind, separators))
+        unseparated = len(block) - end + (0 if end else unseparated)
+        if unseparated > _LINE_CHARS_MAX:
+            raise UnreadableFileError(
+                f"an entry has more than {_LINE_CHARS_MAX:,} characters; check that this is the "
+                "list, and pass --format json if it is JSON on one line",
+                line,
+            )
+        line += count_line_breaks(block)
+        if size >= chars_min and end:
             yield "".join([*pending, block[:end]])
             pending, size = [block[end:]], 0
         else:

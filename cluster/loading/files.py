@@ -438,11 +438,6 @@ def read_json_records(source: InputFile) -> Iterator[Record | RejectedInput]:
         )
 
 
-def read_text(source: InputFile, encoding: str | None = None) -> str:
-    """Return a whole text file, decompressed and decoded. Raises UnreadableFileError or OSError."""
-    return "".join(read_text_blocks(source, encoding))
-
-
 def read_text_blocks(source: InputFile, encoding: str | None = None) -> Iterator[str]:
     """Yield a text file in blocks that split no CR LF. Raises UnreadableFileError or OSError."""
     if isinstance(source, SkippedInputFile):

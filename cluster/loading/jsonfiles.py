@@ -23,6 +23,7 @@ import msgspec
 
 from cluster.encodings import (
     INPUT_RECORD_BYTES_MAX,
+    OVERSIZED_LINE_BYTES_MAX,
     NumberedLine,
     count_line_breaks,
     format_value,
@@ -31,6 +32,7 @@ from cluster.encodings import (
 from cluster.loading.documents import SIZE_LIMIT_SETTING, FilePosition, RejectedInput
 from cluster.loading.fields import Record
 from kvnode.config.encodings import UnreadableFileError
+from kvnode.views.formatting import format_count
 
 COMMENT_PREFIXES: Final = (b"#", b"//")
 #: Starts each object in a JSON text sequence (RFC 7464), which ``jq --seq`` writes.
@@ -82,7 +84,11 @@ def read_lines(
 
 
 def read_objects(
-    file: str, blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX, scalar_field: str = ""
+    file: str,
+    blocks: Iterable[bytes],
+    limit: int = INPUT_RECORD_BYTES_MAX,
+    scalar_field: str = "",
+    commas_max: int | None = None,
 ) -> Iterator[Record | RejectedInput]:
     """Yield the records of a JSON file in any form other than one object per line.
 
@@ -90,6 +96,7 @@ def read_objects(
 
     Args:
         scalar_field: If set, a value that is not an object is read as an object with this field.
+        commas_max: If set, reading stops in an object with about this many items.
     """
     pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
@@ -111,6 +118,14 @@ def read_objects(
                 value, offset = _decode_value(text, start)
             except (ValueError, RecursionError) as error:
                 syntax_error = _describe_syntax_error(error, start)
+                # The error of an incomplete object is at its end, or starts its last string.
+                if len(text) - getattr(error, "pos", start) > OVERSIZED_LINE_BYTES_MAX:
+                    break
+                if commas_max and text.count(",", start) > commas_max:
+                    raise UnreadableFileError(
+                        f"an object has more than {format_count(commas_max, 'item')}; split it",
+                        line,
+                    ) from None
             else:
                 item += 1
                 value = value if text[start] == "{" else {scalar_field: value}

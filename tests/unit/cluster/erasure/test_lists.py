@@ -178,3 +178,27 @@ def test_oversized_list_is_rejected_before_its_end(capsys, monkeypatch, tmp_path
     (tmp_path / name).write_bytes((header + "\n".join(map(str, range(2000)))).encode() + b"\xff")
     _, errors = stele(capsys, "erase", "--keys-from", name, "--cluster", ".", exit_code=2)
     assert "limited to 100 documents" in errors
+
+
+@pytest.mark.parametrize(
+    ("name", "start", "repeated", "message"),
+    [
+        ("list", "first\n", "k", "list:2: an entry has more than"),
+        ("list.csv", "key\n", "k", "list.csv:2: an entry has more than"),
+        ("list.json", '["', "k", "an entry has more than"),
+        ("list.json", '["', "k,", "not valid JSON"),
+        ("list.json", '{"keys": [', "1,", "an object has more than"),
+    ],
+)
+def test_endless_entry_is_rejected(read, monkeypatch, name, start, repeated, message):
+    def read_blocks(*_):
+        yield start
+        yield from [repeated * 100] * 100
+        pytest.fail("the entry was read into memory")
+
+    for limit in ("_LINE_CHARS_MAX", "_COMMAS_PER_OBJECT_MAX", "_JSON_PIECE_CHARS_MIN"):
+        monkeypatch.setattr(lists, limit, 4000)
+    monkeypatch.setattr("cluster.loading.jsonfiles.OVERSIZED_LINE_BYTES_MAX", 4000)
+    monkeypatch.setattr(lists, "read_text_blocks", read_blocks)
+    with pytest.raises(UsageError, match=message):
+        read("key", "", name)

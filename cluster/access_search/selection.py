@@ -3,18 +3,20 @@
 Rules
 -----
 1. A line that has returned a document names its subjects, but a delete or a failed request may name
-   only the document. A first pass therefore links documents and subjects, and a second one selects.
+   only the document. Such a line is selected if another line *links* that document to the subject.
+   Likewise, a document's history includes the erasures of the subjects that are linked to it.
 2. A key may be used again for someone else. A line that names its subjects is judged only by those.
 """
 
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 from kvnode.views.access_log import ERASE_SUBJECT, ERASE_TENANT, AccessLine
 
 
-@dataclass
+@dataclass(frozen=True)
 class Selection:
-    """Selects lines. Pass every line to ``link`` before any to ``includes`` (rule 1)."""
+    """The options of a search."""
 
     #: None for all tenants.
     tenant: str | None = None
@@ -23,30 +25,32 @@ class Selection:
     subject: str = ""
     #: The name of a token or an operator.
     by: str | None = None
-    #: The subject's documents, or the document's subjects.
-    _linked: set[str] = field(default_factory=set)
-
-    @property
-    def needs_links(self) -> bool:
-        return bool(self.subject or self.document)
-
-    def link(self, line: AccessLine) -> None:
-        if line.document and line.subjects:
-            if self.subject in line.subjects:
-                self._linked.add(line.document)
-            elif line.document == self.document:
-                self._linked.update(line.subjects)
 
     def includes(self, line: AccessLine) -> bool:
-        if not line.via or (self.by is not None and self.by not in (line.token, line.operator)):
+        """Return whether a line is selected, whatever the other lines are."""
+        if not self._has_actor(line):
             return False
         if line.operation == ERASE_TENANT or not (self.subject or self.document):
             return self.tenant in (None, line.tenant)
         if self.document:
-            is_erasure = line.operation == ERASE_SUBJECT
-            return line.document == self.document or (
-                is_erasure and not self._linked.isdisjoint(line.subjects or ())
-            )
-        if line.subjects is None:
-            return line.document in self._linked
-        return self.subject in line.subjects
+            return line.document == self.document
+        return self.subject in (line.subjects or ())
+
+    def links_in(self, line: AccessLine) -> Sequence[str]:
+        """Return the subject's document, or the document's subjects, that a line shows (rule 1)."""
+        if not (line.document and line.subjects):
+            return ()
+        if self.subject in line.subjects:
+            return (line.document,)
+        return line.subjects if line.document == self.document else ()
+
+    def links_that_include(self, line: AccessLine) -> Sequence[str]:
+        """Return the links of which any one selects a line (rules 1 and 2)."""
+        if self.document and line.operation == ERASE_SUBJECT and self._has_actor(line):
+            return line.subjects or ()
+        if self.subject and line.document and line.subjects is None and self._has_actor(line):
+            return (line.document,)
+        return ()
+
+    def _has_actor(self, line: AccessLine) -> bool:
+        return bool(line.via) and self.by in (None, line.token, line.operator)

@@ -19,7 +19,6 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from cluster.access_search.evidence import Evidence, Span
-from cluster.access_search.parsing import FoundLine
 from kvnode.views.access_log import SERVICE_NAME_PREFIX, AccessLine, AccessLogState
 from kvnode.views.formatting import format_count, format_list, format_tenant
 
@@ -46,29 +45,30 @@ class Limit(NamedTuple):
 class Verdict(NamedTuple):
     """The result of a search."""
 
-    operations: list[FoundLine]
     periods: list[Period]
     losses: list[str]
     warnings: list[str]
+    #: How many periods, and as many gaps, are not listed because a run has too many.
+    omitted_count: int
 
 
 def judge(evidence: Evidence, members: Members | None) -> Verdict:
     """Return a search's verdict. ``members`` is None if there is no cluster to compare with."""
-    runs = [numbering.spans() for numbering in evidence.runs.values()]
+    runs = evidence.runs.values()
     runs_by_process: dict[tuple[str, str], list[_Run]] = {}
     for run in sorted(runs, key=lambda run: _order(run[0].first)):
         runs_by_process.setdefault((run[0].first.node, run[0].first.key_id), []).append(run)
     periods: list[Period] = []
-    limits = [*_file_limits(evidence), *_selection_limits(evidence)]
+    limits = [*_file_limits(evidence), *_selection_limits(evidence), *_miss_limits(evidence)]
     limits += _member_limits(evidence, members)
     for (name, _), own_runs in sorted(runs_by_process.items()):
         periods += _periods(own_runs)
         limits += _process_limits(own_runs, (members or {}).get(name))
     return Verdict(
-        sorted(evidence.selected.values(), key=lambda found: _order(found.fields)),
         periods,
         [limit.message for limit in limits if limit.is_loss],
         [limit.message for limit in limits if not limit.is_loss],
+        sum(run[-1].omitted_count for run in runs),
     )
 
 
@@ -106,7 +106,7 @@ def _process_limits(runs: Sequence[_Run], state: AccessLogState | None) -> Itera
                 f"before {first.timestamp}",
                 has_earlier or (running is not None and running.last_lost >= count),
             )
-        yield from (_gap(before.last, after.first) for before, after in pairwise(run))
+        yield from (_gap(before, after) for before, after in pairwise(run))
         if last.operation != "stop":
             yield from _end_limits(last, running, runs[at + 1][0].first if has_later else None)
         elif has_later and (missed := _runs_between(last, runs[at + 1][0].first)):
@@ -124,11 +124,12 @@ def _is_succeeded_by(earlier: _Run, later: _Run) -> bool:
     return is_node and last.timestamp <= later[0].first.timestamp
 
 
-def _gap(before: AccessLine, after: AccessLine) -> Limit:
-    first, last = before.number + 1, after.number - 1
+def _gap(before: Span, after: Span) -> Limit:
+    first, last = before.last.number + 1, after.first.number - 1
+    lines = "some lines" if after.omitted_count else format_count(last - first + 1, "line")
     return Limit(
-        f"the files lack {format_count(last - first + 1, 'line')} of {after.node} (numbers {first} "
-        f"to {last}), between {before.timestamp} and {after.timestamp}",
+        f"the files lack {lines} of {after.first.node} (numbers {first} to {last}), between "
+        f"{before.last.timestamp} and {after.first.timestamp}",
         is_loss=True,
     )
 
@@ -196,7 +197,7 @@ def _selection_limits(evidence: Evidence) -> Iterator[Limit]:
     """Report a tenant or a name that may be mistyped, or may have been omitted by mistake."""
     tenant, by = evidence.selection.tenant, evidence.selection.by
     others = sorted(evidence.tenants - {tenant})
-    if tenant is not None and others and not (tenant and evidence.selected):
+    if tenant is not None and others and not (tenant and evidence.match_count):
         unknown = "" if tenant in evidence.tenants else ", which has no line"
         yield Limit(
             f"searched only {format_tenant(tenant)}{unknown}; the files also have "
@@ -205,3 +206,24 @@ def _selection_limits(evidence: Evidence) -> Iterator[Limit]:
     if by and evidence.runs and by not in evidence.actors:
         names = format_list(sorted(evidence.actors - {""})) or "none"
         yield Limit(f"no line has a token or an operator named {by} (found: {names}); check --by")
+
+
+def _miss_limits(evidence: Evidence) -> Iterator[Limit]:
+    """Explain why no line was selected."""
+    if evidence.match_count or not evidence.runs:
+        return
+    selection, counts = evidence.selection, evidence.mention_count_by_tenant
+    named = "subject" if selection.subject else "document"
+    for tenant, count in counts.most_common():
+        lines = f"{format_count(count, 'line names', 'lines name')} this {named}"
+        if tenant == selection.tenant:
+            yield Limit(f"{lines}, but none is from {selection.by}; omit --by to see them")
+        else:
+            remedy = f"pass --tenant {tenant}" if tenant else "omit --tenant"
+            yield Limit(f"{lines} in {format_tenant(tenant)}; {remedy} to see them")
+    if evidence.unsearched_reason:
+        yield Limit(f"some other tenants were not searched: {evidence.unsearched_reason}")
+    if not (selection.subject or selection.document):
+        yield Limit("no request in the covered periods matches the options")
+    elif not counts:
+        yield Limit(f"no line in the covered periods names this {named}; check its exact spelling")

@@ -1,18 +1,21 @@
 """``stele access-log`` searches access logs for a subject, a document, a token or a tenant."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
 from cluster.access_search.files import search_files
+from cluster.access_search.parsing import FoundLine
 from cluster.access_search.selection import Selection
 from cluster.access_search.verdict import Members, Verdict, judge
 from cluster.admin import api
 from cluster.admin.discovery import PROBE_TIMEOUT_S
 from cluster.commands.options import Invocation, path
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
+from cluster.spool import SpoolError
 from cluster.terminal import escape_control_characters, print_stderr
 from kvnode.admin.access_trails import hash_for_search
 from kvnode.config.secret import read_secret
@@ -23,6 +26,7 @@ from kvnode.views.access_log import AccessHash, AccessHashRequest, AccessLine
 from kvnode.views.formatting import format_count
 
 _MESSAGES_SHOWN_MAX: Final = 20
+_LINES_PER_WRITE: Final = 100
 _HEADINGS: Final = ("time", "node", "who", "client", "tenant", "operation", "outcome", "document")
 
 
@@ -78,16 +82,30 @@ def search(
     # This comes first, because the request for a hash adds a line that a copied log cannot have.
     members = None if only_hash else _query_members(call)
     selection, key_id = Selection(tenant, by=by), None
+
+    def hash_in(tenant: str) -> AccessHash:
+        return _hash(call, AccessHashRequest(tenant, document_id, key, subject))
+
     if named:
-        found = _hash(call, AccessHashRequest(tenant or "", document_id, key, subject))
+        found = hash_in(tenant or "")
         if only_hash:
             call.write(found, found.hash)
             return
         hashes = (found.hash, "") if subject is None else ("", found.hash)
         selection, key_id = Selection(tenant or "", *hashes, by), found.key_id
-    verdict = judge(search_files(files or (), selection, key_id), members)
-    _print_lines(call, verdict.operations)
-    for message in _describe(verdict):
+    try:
+        with search_files(
+            files or (), selection, key_id, lambda name: hash_in(name).hash
+        ) as result:
+            if result.evidence.match_count:
+                _print_lines(call, result.matches)
+    except SpoolError as error:
+        raise CommandError(
+            f"cannot sort the lines in {error.filename} ({error.strerror}). Free some space there, "
+            "or set TMPDIR to another directory."
+        ) from error
+    verdict = judge(result.evidence, members)
+    for message in _describe(verdict, result.evidence.match_count):
         print_stderr(escape_control_characters(message))
     if verdict.losses:
         raise typer.Exit(EXIT_DEGRADED)
@@ -118,15 +136,23 @@ def _query_members(call: Invocation) -> Members | None:
     return {name: states.get(name) for name in names}
 
 
-def _print_lines(call: Invocation, lines: Sequence[tuple[AccessLine, bytes]]) -> None:
+def _print_lines(call: Invocation, read_lines: Callable[[], Iterator[FoundLine]]) -> None:
     if call.is_json:
-        for _, text in lines:
-            typer.echo(text.decode(errors="replace"))
-    elif lines:
-        rows = [_HEADINGS, *(_cells(line) for line, _ in lines)]
-        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        for row in rows:
-            typer.echo("  ".join(map(str.ljust, row, widths)).rstrip())
+        _echo_all(text.decode(errors="replace") for _, text in read_lines())
+        return
+
+    def read_rows() -> Iterator[tuple[str, ...]]:
+        return chain([_HEADINGS], (_cells(line) for line, _ in read_lines()))
+
+    widths = [0] * len(_HEADINGS)
+    for row in read_rows():
+        widths = [*map(max, widths, map(len, row))]
+    _echo_all("  ".join(map(str.ljust, row, widths)).rstrip() for row in read_rows())
+
+
+def _echo_all(lines: Iterator[str]) -> None:
+    while batch := [*islice(lines, _LINES_PER_WRITE)]:
+        typer.echo("\n".join(batch))
 
 
 def _cells(line: AccessLine) -> tuple[str, ...]:
@@ -140,14 +166,15 @@ def _cells(line: AccessLine) -> tuple[str, ...]:
     )
 
 
-def _describe(verdict: Verdict) -> Iterator[str]:
+def _describe(verdict: Verdict, count: int) -> Iterator[str]:
     processes = ", ".join(dict.fromkeys(period.process for period in verdict.periods)) or "no node"
-    yield f"found {format_count(len(verdict.operations), 'operation')} in the logs of {processes}"
+    yield f"found {format_count(count, 'operation')} in the logs of {processes}"
     periods = [f"{name} from {since} to {until}" for name, since, until in verdict.periods]
     sections = {"covered": periods, "warning": verdict.warnings, "gap": verdict.losses}
     for label, messages in sections.items():
         yield from (f"{label}: {message}" for message in messages[:_MESSAGES_SHOWN_MAX])
-        if (hidden := len(messages) - _MESSAGES_SHOWN_MAX) > 0:
+        omitted_count = 0 if label == "warning" else verdict.omitted_count
+        if (hidden := len(messages) + omitted_count - _MESSAGES_SHOWN_MAX) > 0:
             yield f"{label}: {hidden:,} more; search fewer files to see them"
     if verdict.losses:
         yield "the search is incomplete, so there may have been more operations"

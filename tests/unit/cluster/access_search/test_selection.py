@@ -1,7 +1,12 @@
 """Selecting the lines that concern a document or a subject."""
 
+from contextlib import ExitStack
+
 import pytest
 
+from cluster.access_search.collecting import Collector
+from cluster.access_search.evidence import Evidence
+from cluster.access_search.parsing import FoundLine
 from cluster.access_search.selection import Selection
 from kvnode.views.access_log import AccessLine
 
@@ -35,6 +40,9 @@ HISTORY = {
     ],
 )
 def test_selection_follows_the_links_between_documents_and_subjects(selection, numbers):
-    for found in HISTORY.values():
-        selection.link(found)
-    assert sorted(found.number for found in filter(selection.includes, HISTORY.values())) == numbers
+    with ExitStack() as opened:
+        collector = Collector(Evidence(selection), opened)
+        for fields in HISTORY.values():
+            collector.add("file", FoundLine(fields, b""))
+        collector.finish()
+        assert [found.fields.number for found in collector.matches()] == numbers

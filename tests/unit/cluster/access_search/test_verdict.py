@@ -8,6 +8,7 @@ import lzma
 import random
 import tempfile
 import zlib
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -86,14 +87,16 @@ def ship(texts, rng):
     return [rng.choice(COMPRESSORS)(file) for file in files]
 
 
-def search(contents, members, tenant="shop", by=None):
-    selection = Selection(tenant, subject=hash_of_subject("ann", tenant), by=by)
+def search(contents, members, tenant="shop", by=None, subject="ann"):
+    selection = Selection(tenant, subject=hash_of_subject(subject, tenant), by=by)
     with tempfile.TemporaryDirectory() as directory:
         files = [Path(directory, f"access.log.{at}") for at in range(len(contents))]
         for file, content in zip(files, contents, strict=True):
             if content is not None:
                 file.write_bytes(content)
-        return judge(search_files(files, selection, HASHER.key_id), members)
+        hash_in = partial(hash_of_subject, subject)
+        with search_files(files, selection, HASHER.key_id, hash_in) as (evidence, matches):
+            return SimpleNamespace(**judge(evidence, members)._asdict(), operations=[*matches()])
 
 
 def plain(texts):
@@ -110,7 +113,7 @@ def test_complete_logs_show_every_read_and_raise_no_alarm(plan, rng):
     files = ship(history.texts, rng)
     verdict = search(files, history.members)
     assert times(verdict) == [read["timestamp"] for read in history.reads]
-    assert (verdict.losses, verdict.warnings) == ([], [])
+    assert (verdict.losses, len(verdict.warnings)) == ([], int(not history.reads))
     assert [period.process for period in verdict.periods] == sorted(plan)
     assert search(files, None).losses == []
 
@@ -161,7 +164,7 @@ def test_an_unreadable_file_is_a_loss_and_the_others_are_still_searched(plan, sp
 def test_only_evidence_of_lost_lines_fails_a_search(plan, lost, omitted, is_loss, message):
     history = History(plan, lost)
     verdict = search(plain(history.kept(omitted)), history.members)
-    [limit] = verdict.losses + verdict.warnings
+    [limit] = [text for text in verdict.losses + verdict.warnings if "spelling" not in text]
     assert message in limit
     assert bool(verdict.losses) == is_loss
 
@@ -182,3 +185,17 @@ def test_a_search_in_the_wrong_place_gets_a_warning(options, message):
     verdict = search(plain(history.texts), **{"members": history.members} | options)
     assert message in verdict.warnings[0]
     assert verdict.losses == []
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"tenant": ""}, "2 lines name this subject in tenant shop; pass --tenant shop"),
+        ({"tenant": "shpo"}, "2 lines name this subject in tenant shop; pass --tenant shop"),
+        ({"by": "job"}, "2 lines name this subject, but none is from job"),
+        ({"subject": "Ann"}, "no line in the covered periods names this subject"),
+    ],
+)
+def test_an_empty_result_explains_itself(options, message):
+    history = History({"a1": [2]})
+    assert message in search(plain(history.texts), history.members, **options).warnings[-1]

@@ -8,6 +8,7 @@
     backup/        backup, restore and export   edge/            load balancer configuration
     redaction.py   keeps keys out of messages   gitignore.py     keeps keys out of git
     spool.py       temporary files that leave no plaintext
+    times.py       the times that people type   sorting.py       sorts in temporary files
     errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
     audit/         searches a node's files    access_search/   searches access logs
     recovery/      recovers the documents that were deleted in a period

@@ -8,6 +8,7 @@ pinning.py        verifies a node whose HTTP API has the operator's own certific
 findings.py       turns a connection error into a finding
 polling.py        polls nodes repeatedly, for live commands
 erasure.py        looks for a document, and erases it
+tenants.py        finds the tenant that an empty selection may have meant
 settings.py       reads the nodes' settings, and waits for a change
 jobs.py           follows repairs, drains and layout changes
 copies.py         raises the replication factor

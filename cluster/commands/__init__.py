@@ -14,23 +14,26 @@
     repair.py          repair, replace, drain, trust
     recover.py         recover                   recover_period.py  its option --since
     layout.py          layout, leave, forget     regions.py      region
-    hosts.py           cluster, add, renew       service.py      run
+    hosts.py           cluster                   service.py      run
+    add.py             add                       renew.py        renew
     tokens.py          token, tenant, operator   upgrade.py      upgrade
     configuration.py   config check, edge        prometheus.py   prometheus
     settings.py        config get, set, unset    capacity.py     capacity
 
     options.py   shared options, and the printing of results
     parsing.py   rejects conflicting options, and passes options on to subcommands
+    times.py     the options that take a time, and how a command shows their period
     access.py    connects the commands for documents to the HTTP API
     selection.py selects a document by its id or its key
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
-    export_selection.py  selects a tenant's or a subject's documents for `stele export`
+    export_selection.py  selects the documents of `stele export`, and explains a miss
     restore_helm.py           the advice of restores and backups in a release of the Helm chart
     backup_damage.py          `stele backup --heal`, and what a command shows about damage
     damage_reports.py         the cluster's list of damaged backups
     backup_interval.py        the option --interval of a follower
     serve_backup.py           the option --backup of `stele serve`
     serve_restore.py          its restore, catch-up and salvage
+    serve_peers.py            its start from the backup of several nodes
     tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.

@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 import typer
 
+from cluster.admin.tenants import check_tenant_names, describe_matches_in, find_tenants_of_subjects
 from cluster.backup.format.scope import ErasedItem
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.writer.forgetting import BackupErasure
@@ -178,7 +179,9 @@ def erase(
     error = _run(call, erasure, timeout_s) or _clean_backups(call, erasure, backup_keys)
     receipt = erasure.build_receipt()
     repeat = _advise_on_repeating(call, selection, receipt)
-    value, parts = _present(call, receipt, repeat if advice.is_worth_repeating(receipt) else "")
+    last_step = repeat if advice.is_worth_repeating(receipt) else ""
+    hints = [] if error or selection.receipts else _suggest_tenants(call, receipt)
+    value, parts = _present(call, receipt, last_step, hints=hints)
     if selection.is_single_document:
         value |= output.single_document_json(receipt.documents[0], call.cluster.id)
     call.print_final_result(value, *parts)
@@ -243,13 +246,32 @@ def _clean_backups(call: Invocation, erasure: Erasure, keys: BackupKeys) -> Inte
     return None
 
 
+def _suggest_tenants(call: Invocation, receipt: Receipt) -> list[str]:
+    """Return sentences that name the tenants for which missing subjects or tenants may be meant."""
+    subjects = [(one.subject, one.tenant) for one in receipt.subjects if one.result == "not_found"]
+    hints: list[str] = []
+    if subjects and call.cluster.is_secure:
+        tenants, hints = find_tenants_of_subjects(call.cluster, subjects)
+        matches = (
+            f"documents of {'this subject' if len(receipt.subjects) == 1 else 'missing subjects'}"
+        )
+        hints += [describe_matches_in(tenants, matches)] if tenants else []
+    missing = (one.tenant for one in receipt.targets if one.result == "not_found")
+    hints += check_tenant_names(call.cluster, missing)
+    return [hint[0].upper() + hint[1:] for hint in hints]
+
+
 def _present(
-    call: Invocation, receipt: Receipt, last_step: str, backup_reminder: str = ""
+    call: Invocation,
+    receipt: Receipt,
+    last_step: str,
+    backup_reminder: str = "",
+    hints: Sequence[str] = (),
 ) -> tuple[dict[str, object], Sequence[Printable]]:
     """Return a receipt as JSON and as text."""
     has_tenants = call.cluster.is_secure
     steps = advice.list_pending_steps(receipt, has_tenants, last_step, backup_reminder)
-    pending = [call.var.add_cluster_option_to_commands(step) for step in steps]
+    pending = [call.var.add_cluster_option_to_commands(step) for step in (*hints, *steps)]
     return (
         output.receipt_as_json(receipt, pending),
         output.format_receipt(receipt, pending, has_tenants),

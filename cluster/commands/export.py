@@ -26,32 +26,33 @@ from cluster.commands.backup import (
 )
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.export_selection import Selection
-from cluster.commands.options import Invocation, parse_time_ms, path
+from cluster.commands.options import Invocation, path
 from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
 from cluster.commands.selection import decode_as_utf_8
+from cluster.commands.times import TIME_EXAMPLES, Period, past_time
 from cluster.errors import EXIT_DEGRADED, UsageError, explain_write_errors
 from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT
 from cluster.terminal import create_console, print_stderr
+from cluster.times import Time
 from kvnode.model.subjects import SUBJECT_BYTES_MAX
 from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_count
 
 SinceOption = Annotated[
-    int | None,
+    Time | None,
     typer.Option(
         metavar="TIME",
-        help="Export only documents created at or after this UTC time, such as 2026-12-31T23:59.",
-        parser=parse_time_ms,
+        help=f"Export only documents created at or after this time, {TIME_EXAMPLES}.",
+        parser=past_time,
     ),
 ]
 UntilOption = Annotated[
-    int | None,
+    Time | None,
     typer.Option(
-        metavar="TIME",
-        help="Export only documents created before this UTC time, such as 2026-12-31.",
-        parser=parse_time_ms,
+        metavar="TIME", help="Export only documents created before this time.", parser=past_time
     ),
 ]
+_ReadRecords = Callable[[], Iterable[BackupLine]]
 
 
 class _ExportCounts(msgspec.Struct):
@@ -130,27 +131,18 @@ def export(
     Neither are secrets, but with --subject, a running cluster's waiting secrets are listed.
     """
     export_format = file_format or _export_format_from_file_extension(target)
-    if with_ids and export_format is not ExportFormat.JSONL:
-        raise UsageError(
-            "--with-ids needs --format jsonl, because the other formats cannot hold ids."
-        )
-    if excel and export_format is not ExportFormat.CSV:
-        raise UsageError(f"--excel applies only to CSV, not to {export_format}. Add --format csv.")
-    if target != STDIN_OR_STDOUT_PATH and target.exists():
-        raise UsageError(f"{target} already exists. Choose a new name.")
-    if target == STDIN_OR_STDOUT_PATH and export_format is ExportFormat.TEXT:
-        raise UsageError(
-            "--format text writes one file per document. Pass a new directory instead of -."
-        )
-    selection = _parse_selection(tenants or [], subjects or [])
+    _check_output(target, export_format, with_ids=with_ids, excel=excel)
+    period = Period(since, until)
+    selection = _parse_selection(tenants or [], subjects or [], period)
+    period.show(call)
     # Standard output may carry the documents, so messages go to standard error.
     call.console = create_console(stderr=True)
     counts = _ExportCounts()
-    with _open_records(call, source, key_file, selection) as (origin, at_ms, records, warn_of_gaps):
+    with _open_records(call, source, key_file, selection) as (origin, at_ms, read, warn_of_gaps):
         if selection.tenant and origin.secure is False:
             raise UsageError("the cluster is not secure, so it has no tenants. Omit --tenant.")
         subject_hash = selection.hash_subject(origin, lambda: call.cluster)
-        live = live_documents(records, at_ms, since or 0, until)
+        live = live_documents(read(), at_ms)
         with open_export(
             target, export_format, at_ms, origin, with_ids=with_ids, for_excel=excel
         ) as write:
@@ -163,8 +155,15 @@ def export(
                     counts.keys_lost += loses_key(line, export_format)
                     counts.tenants_lost += origin.tenant_of(line) == UNKNOWN_TENANT
         incomplete = warn_of_gaps() or bool(selection.warnings)
+        warnings = [*selection.warnings, *period.list_warnings()]
+        if not (counts.written or counts.left_out or selection.secrets):
+            backup = None if source is None else live_documents(read(), at_ms)
+            misses = selection.explain_miss(origin, lambda: call.cluster, backup)
+            warnings += [warning for warning in misses if warning not in warnings]
     if call.is_json and target != STDIN_OR_STDOUT_PATH:
         result = {"target": str(target), **msgspec.structs.asdict(counts)}
+        result |= {"period": period.as_json()} if any(period) else {}
+        result |= {"warnings": warnings} if warnings else {}
         is_selective = selection.tenant is not None
         result |= {"complete": not incomplete} if is_selective else {}
         call.print_final_result(
@@ -174,25 +173,42 @@ def export(
         print_stderr(f"{format_count(counts.written, 'document')} written")
         _print_omitted_secrets(selection)
     _warn_of_losses(counts, export_format)
-    is_empty = not (counts.written or counts.left_out or selection.secrets)
-    for warning in (*selection.warnings, *(selection.advise_if_empty(origin) if is_empty else ())):
+    for warning in warnings:
         print_stderr(f"stele: {warning}")
     if counts.left_out or incomplete:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _parse_selection(tenants: list[str], subjects: list[str]) -> Selection:
+def _check_output(
+    target: Path, export_format: ExportFormat, *, with_ids: bool, excel: bool
+) -> None:
+    """Raise UsageError if the target exists, or does not suit the format and its options."""
+    if with_ids and export_format is not ExportFormat.JSONL:
+        raise UsageError(
+            "--with-ids needs --format jsonl, because the other formats cannot hold ids."
+        )
+    if excel and export_format is not ExportFormat.CSV:
+        raise UsageError(f"--excel applies only to CSV, not to {export_format}. Add --format csv.")
+    if target != STDIN_OR_STDOUT_PATH and target.exists():
+        raise UsageError(f"{target} already exists. Choose a new name.")
+    if target == STDIN_OR_STDOUT_PATH and export_format is ExportFormat.TEXT:
+        raise UsageError(
+            "--format text writes one file per document. Pass a new directory instead of -."
+        )
+
+
+def _parse_selection(tenants: list[str], subjects: list[str], period: Period) -> Selection:
     """Validate the values of ``--tenant`` and ``--subject``. Raises UsageError."""
     for option, values in (("--tenant", tenants), ("--subject", subjects)):
         if len(values) > 1:
             raise UsageError(f"{option} is given more than once. Run one export for each.")
     tenant = decode_as_utf_8(tenants[0], "--tenant") if tenants else None
     if not subjects:
-        return Selection(tenant, None)
+        return Selection(tenant, None, period)
     subject = decode_as_utf_8(subjects[0], "--subject")
     if not 0 < (size := len(subject.encode())) <= SUBJECT_BYTES_MAX:
         raise UsageError(f"--subject has {size:,} bytes. Pass 1 to {SUBJECT_BYTES_MAX} bytes.")
-    return Selection(tenant or "", subject)
+    return Selection(tenant or "", subject, period)
 
 
 def _print_omitted_secrets(selection: Selection) -> None:
@@ -246,8 +262,8 @@ def _export_format_from_file_extension(target: Path) -> ExportFormat:
 @contextmanager
 def _open_records(
     call: Invocation, source: str | None, key_file: Path | None, selection: Selection
-) -> Iterator[tuple[Origin, int, Iterable[BackupLine], Callable[[], bool]]]:
-    """Yield the origin, the time, records that include the selected ones, and a check for gaps.
+) -> Iterator[tuple[Origin, int, _ReadRecords, Callable[[], bool]]]:
+    """Yield the origin, the time, a reader of at least the selected records, and a check for gaps.
 
     The time decides which documents have expired. It is this host's only if no cluster is read.
     """
@@ -264,13 +280,18 @@ def _open_records(
                 )
             if selection.subject is not None:
                 origin = Origin(info.cluster_id, info.secret_id, info.secure)
-                yield origin, at_ms, selection.fetch_subject(nodes, call.cluster), lambda: False
+                yield (
+                    origin,
+                    at_ms,
+                    partial(selection.fetch_subject, nodes, call.cluster),
+                    lambda: False,
+                )
                 return
     with _open_given_or_temporary_backup(call, source, key_file) as backup:
         at_ms = at_ms or backup.manifest.time_for_expiry_ms(now_ms())
         layers = backup.manifest.newest_layer_of_each_kind
         warn_of_gaps = partial(warn_if_incomplete, layers, call.console)
-        yield Origin.of_backup(backup.manifest), at_ms, backup.newest_records(), warn_of_gaps
+        yield Origin.of_backup(backup.manifest), at_ms, backup.newest_records, warn_of_gaps
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The options ``--tenant`` and ``--subject`` of ``stele export``.
+"""Selects the documents of ``stele export`` by tenant, subject and period, and explains a miss.
 
 In a running cluster, a subject's documents are found as an application finds them, so the cost
 follows the subject. Their records are then fetched by id, because only a record has the document's
@@ -6,19 +6,23 @@ other subjects, which the export must keep.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import docservice.client as stele
 from cluster.admin.cluster import Cluster
+from cluster.admin.tenants import describe_matches_in, find_tenants_of_subjects
 from cluster.backup.format.origin import Origin
 from cluster.backup.format.reading import decode_backup_line
 from cluster.backup.nodes.client import BackupClient, NodeFailed
 from cluster.commands.access import explain_client_errors, find_usable_nodes
+from cluster.commands.times import Period
 from cluster.errors import CommandError, UsageError
 from cluster.loading.documents import UNKNOWN_TENANT
+from cluster.times import format_span
+from kvnode.errors import ConfigError
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.codec import NEWEST_RECORD_VERSION
 from kvnode.model.subjects import SubjectHasher
@@ -32,10 +36,24 @@ from kvnode.views.backup import (
     StoredNames,
     StoredNamesRequest,
 )
-from kvnode.views.formatting import format_count, format_tenant
+from kvnode.views.formatting import format_count, format_list, format_tenant
 
 _RETRY_FOR_S: Final = 10.0
+_NOT_EXPORTED: Final = "Deleted and expired documents are not exported."
 _REPEAT_ADVICE: Final = "Repeat the export once `stele status` shows all nodes as ready."
+
+
+@dataclass
+class _Outside:
+    """The documents on one side of the period that match otherwise."""
+
+    first_ms: int
+    last_ms: int
+    count: int = 0
+
+    def add(self, at_ms: int) -> None:
+        self.first_ms, self.last_ms = min(self.first_ms, at_ms), max(self.last_ms, at_ms)
+        self.count += 1
 
 
 @dataclass
@@ -46,40 +64,98 @@ class Selection:
     tenant: str | None
     #: None for all subjects.
     subject: str | None
+    period: Period
     #: The sentences that explain why the export may be incomplete.
     warnings: list[str] = field(default_factory=list)
     #: The subject's waiting secrets in a running cluster, which cannot be exported.
     secrets: list[stele.SubjectSecret] = field(default_factory=list)
+    #: By "before" and "after".
+    _outside: dict[str, _Outside] = field(default_factory=dict)
+    #: The other tenants with documents that match otherwise.
+    _other_tenants: set[str] = field(default_factory=set)
 
     def filter(
-        self, lines: Iterator[BackupLine], origin: Origin, subject_hash: bytes | None
+        self, lines: Iterable[BackupLine], origin: Origin, subject_hash: bytes | None
     ) -> Iterator[BackupLine]:
         """Yield the selected documents among the live documents of ``origin``."""
-        unattributed = 0
+        unattributed, since_ms, until_ms = 0, self.period.since_ms, self.period.until_ms
         for line in lines:
             if subject_hash and subject_hash not in decode_attributes(line.attributes).subjects:
                 continue
-            tenant = origin.tenant_of(line)
-            if self.tenant in (None, tenant):
-                yield line
+            tenant, at_ms = origin.tenant_of(line), line.created_at_ms
+            is_late = until_ms is not None and at_ms >= until_ms
+            side = "before" if at_ms < since_ms else "after" if is_late else ""
+            if self.tenant not in (None, tenant):
+                unattributed += tenant == UNKNOWN_TENANT and not side
+                self._other_tenants.update(() if side or tenant == UNKNOWN_TENANT else [tenant])
+            elif side:
+                self._outside.setdefault(side, _Outside(at_ms, at_ms)).add(at_ms)
             else:
-                unattributed += tenant == UNKNOWN_TENANT
+                yield line
         if unattributed:
             self.warnings.append(
                 f"left out {format_count(unattributed, 'document')} with an unknown tenant, from "
                 "before cluster format 6. To export all documents, omit --tenant."
             )
 
-    def advise_if_empty(self, origin: Origin) -> list[str]:
-        """Return what to check if nothing was selected, provided that a name can be wrong."""
-        if self.tenant is None or (origin.secure is False and self.subject is None):
-            return []
-        if origin.secure is False:
-            return ["found no document. Check the subject's exact spelling."]
-        names = (
-            "subject's exact spelling, and --tenant" if self.subject else "tenant's exact spelling"
-        )
-        return [f"found no document in {format_tenant(self.tenant)}. Check the {names}."]
+    def explain_miss(
+        self, origin: Origin, cluster: Callable[[], Cluster], backup: Iterable[BackupLine] | None
+    ) -> Iterator[str]:
+        """Yield at least one warning, after ``filter`` has selected nothing.
+
+        ``backup`` has the live documents again, or is None for a running cluster.
+        """
+        for side, found in self._outside.items():
+            count = format_count(found.count, "matching document was", "matching documents were")
+            span = format_span(found.first_ms, found.last_ms)
+            yield f"{count} created {side} that period, {span}."
+        if self._outside:
+            yield from self.period.advise_on_zone()
+            return
+        tenants, matches = sorted(self._other_tenants), "matching documents"
+        if origin.secure is not False and self.subject is not None:
+            matches = "documents of this subject"
+            tenants, warnings = (
+                find_tenants_of_subjects(cluster(), [(self.subject, self.tenant or "")])
+                if backup is None
+                else self._search_backup(origin, cluster, backup)
+            )
+            yield from warnings
+        if origin.secure is False or self.tenant is None:
+            spelling = " Check the subject's exact spelling." * (self.subject is not None)
+            yield f"found no document.{spelling} {_NOT_EXPORTED}"
+        else:
+            names = (
+                "subject's exact spelling, and --tenant"
+                if self.subject
+                else "tenant's exact spelling"
+            )
+            searched = format_tenant(self.tenant)
+            yield f"found no document in {searched}. Check the {names}. {_NOT_EXPORTED}"
+        if tenants:
+            yield describe_matches_in(tenants, matches)
+
+    def _search_backup(
+        self, origin: Origin, cluster: Callable[[], Cluster], lines: Iterable[BackupLine]
+    ) -> tuple[list[str], list[str]]:
+        """Return the other tenants that have the subject in a backup, and any warning."""
+        tenant_by_hash: dict[bytes | None, str] = {}
+        warnings: list[str] = []
+        try:
+            for tenant in (name for name in ("", *origin.tenants) if name != self.tenant):
+                tenant_by_hash[replace(self, tenant=tenant).hash_subject(origin, cluster)] = tenant
+        except (CommandError, ConfigError) as error:
+            names = format_list([*origin.tenants])
+            warnings.append(
+                f"the backup also has the tenants {names}, which were not searched: {error}"
+            )
+        found = {
+            tenant_by_hash[subject]
+            for line in (lines if tenant_by_hash else ())
+            for subject in decode_attributes(line.attributes).subjects
+            if subject in tenant_by_hash
+        }
+        return sorted(found), warnings
 
     def hash_subject(self, origin: Origin, cluster: Callable[[], Cluster]) -> bytes | None:
         """Return the subject's hash in ``origin``. Only a named tenant's needs the cluster."""

@@ -5,14 +5,17 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
 import typer
 
 from cluster.commands.options import Invocation
+from cluster.commands.times import Period
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.recovery.driver import PeriodRecovery
+from cluster.recovery.misses import explain_miss
 from cluster.terminal import escape_control_characters, progress_bars
 from kvnode.views.formatting import format_count, format_duration, format_time
 from kvnode.views.recovery import DocumentRecovery, RecoveryResult, RecoverySelection
@@ -28,56 +31,56 @@ _LABELS: Final[dict[RecoveryResult, str]] = {
     "gone": "erased or expired since the search",
     "failed": "failed",
 }
-_REPEAT_ADVICE: Final = "run the same command again; it creates no document twice"
+REUSE_KEYS_COMMAND: Final = "stele config set documents.reuse_deleted_keys true"
+OLDER_RELEASE_WARNING: Final = (
+    "a node of an older release has served this request, so any copy from an earlier run without "
+    "--with-keys still exists. To erase those copies, repeat the command after the upgrade."
+)
 
 
 def recover_period(
-    call: Invocation, selection: RecoverySelection, *, dry_run: bool, yes: bool
+    call: Invocation, selection: RecoverySelection, period: Period, *, dry_run: bool, yes: bool
 ) -> None:
     """Run the command. Exits with 1 if it could not look everywhere, or a document has failed."""
+    # A relative period would have moved on by then.
+    same = f" with {period.as_options()}" if period.is_relative else ""
+    repeat = f"run the same command again{same}; it creates no document twice"
     with (
-        translate_keyboard_interrupt(_REPEAT_ADVICE),
+        translate_keyboard_interrupt(repeat),
         PeriodRecovery(call.cluster, selection, getpass.getuser()) as recovery,
     ):
+        output = _Output(call, recovery, selection, period, dry_run)
+        output.warn(*period.list_warnings(recovery.now_ms))
         with progress_bars(call.console) as start_bar:
             recovery.search(start_bar("searching", recovery.partitions))
-        _print_plan(call, recovery, selection)
-        if (count := recovery.planned_counts["recoverable"]) and not (dry_run or yes):
-            _confirm(count)
+        output.print_plan()
+        if not (dry_run or yes):
+            _confirm(recovery)
         documents = recovery.planned() if dry_run else _recover_with_progress(call, recovery)
-        counts = _print_documents(call, recovery, documents, dry_run=dry_run)
+        output.print_documents(documents)
     for node, reason in recovery.unsearched.items():
         call.warn(f"stele: {node} was not searched completely: {reason}.")
-    if recovery.unsearched or counts["failed"]:
+    if recovery.unsearched or output.counts["failed"]:
         call.warn(
             "stele: further documents may be recoverable. Once `stele status` shows all nodes as "
-            f"ready and without hints, {_REPEAT_ADVICE}."
+            f"ready and without hints, {repeat}."
         )
         raise typer.Exit(EXIT_DEGRADED)
-
-
-def _print_plan(call: Invocation, recovery: PeriodRecovery, selection: RecoverySelection) -> None:
-    count, rows = recovery.planned_counts["recoverable"], recovery.timeline.rows()
-    call.report(f"found {format_count(count, 'deleted document')} to recover")
-    if rows:
-        interval = f"in {format_duration(recovery.timeline.width_s)}"
-        call.report(f"{'deleted at (UTC)':19}  {interval:>11}")
-    for start_ms, deletes in rows:
-        bar = "#" * max(1, _BAR_WIDTH * deletes // max(most for _, most in rows))
-        call.report(f"{format_time(start_ms)}  {deletes:>11,}  {bar}")
-    if recovery.key_count and not selection.with_keys:
-        keyed = format_count(recovery.key_count, "document has a key", "documents have keys")
-        call.report(f"{keyed}. Without --with-keys, a document returns only under a new id.")
 
 
 def _has_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def _confirm(count: int) -> None:
+def _confirm(recovery: PeriodRecovery) -> None:
+    """Ask before a document is recovered, or a copy is erased."""
+    count, copies = recovery.planned_counts["recoverable"], recovery.copy_count
+    if not (count or copies):
+        return
+    erase = f", and erase {format_count(copies, 'copy', 'copies')}" * bool(copies)
     if not _has_terminal():
         raise UsageError("nothing was recovered, because there is no terminal to ask. Pass --yes.")
-    if not typer.confirm(f"Recover {format_count(count, 'document')}?", err=True):
+    if not typer.confirm(f"Recover {format_count(count, 'document')}{erase}?", err=True):
         raise CommandError("nothing was recovered.")
 
 
@@ -91,47 +94,100 @@ def _recover_with_progress(
             yield document
 
 
-def _print_documents(
-    call: Invocation,
-    recovery: PeriodRecovery,
-    documents: Iterable[DocumentRecovery],
-    *,
-    dry_run: bool,
-) -> Counter[RecoveryResult]:
-    """Print the results. JSON is written as they arrive, and is valid even after an error."""
-    counts, listed = Counter[RecoveryResult](), list[str]()
-    # A progress bar redirects ``sys.stdout`` to its own stream.
-    write, is_finished, has_copies = sys.stdout.write, False, False
-    if call.is_json:
-        write('{"documents": [')
-    try:
-        for document in documents:
-            if call.is_json:
-                write(f"{',' * bool(counts)}\n{json.dumps(msgspec.to_builtins(document))}")
-            counts[document.result] += 1
-            has_copies |= document.new_id not in (None, document.id)
-            if document.detail and len(listed) < _LISTED_MAX:
-                name = escape_control_characters(document.key or document.id)
-                listed.append(f"{name}: {document.detail}")
-        is_finished = True
-    finally:
+@dataclass
+class _Output:
+    """Prints the plan and the results of one run."""
+
+    call: Invocation
+    recovery: PeriodRecovery
+    selection: RecoverySelection
+    period: Period
+    dry_run: bool
+    counts: Counter[RecoveryResult] = field(default_factory=Counter)
+    _warnings: list[str] = field(default_factory=list)
+
+    def warn(self, *warnings: str) -> None:
+        """Print the new ones of some warnings, and keep them for the JSON."""
+        for warning in warnings:
+            if warning not in self._warnings:
+                self.call.warn(f"stele: {warning}")
+                self._warnings.append(warning)
+
+    def print_plan(self) -> None:
+        call, recovery = self.call, self.recovery
+        count, rows = recovery.planned_counts["recoverable"], recovery.timeline.rows()
+        call.report(f"found {format_count(count, 'deleted document')} to recover")
+        if rows:
+            interval = f"in {format_duration(recovery.timeline.width_s)}"
+            call.report(f"{'deleted at (UTC)':19}  {interval:>11}")
+        for start_ms, deletes in rows:
+            bar = "#" * max(1, _BAR_WIDTH * deletes // max(most for _, most in rows))
+            call.report(f"{format_time(start_ms)}  {deletes:>11,}  {bar}")
+        if recovery.key_count and not self.selection.with_keys:
+            keyed = format_count(recovery.key_count, "document had a key", "documents had keys")
+            self.warn(
+                f"{keyed}. A copy has a new id and no key, so an application that reads by key "
+                f"will not find it. To keep the keys, run `{REUSE_KEYS_COMMAND}`, and add "
+                "--with-keys."
+            )
+        if recovery.copy_count:
+            copies = format_count(recovery.copy_count, "copy", "copies")
+            self.warn(
+                f"--with-keys erases {copies} from an earlier run, so that each document exists "
+                "only under its key. The id of a copy then stops working."
+            )
+        if recovery.planned_counts.keys() <= {"key_reused"}:
+            zone_advice = self.period.advise_on_zone()
+            self.warn(*explain_miss(call.cluster, self.selection, recovery.now_ms, zone_advice))
+
+    def print_documents(self, documents: Iterable[DocumentRecovery]) -> None:
+        """Print the results. JSON is written as they arrive, and is valid even after an error."""
+        call, counts, listed = self.call, self.counts, list[str]()
+        # A progress bar redirects ``sys.stdout`` to its own stream.
+        write, erased_count = sys.stdout.write, 0
+        is_finished = has_copies = may_keep_copies = False
         if call.is_json:
-            summary = {
-                "dry_run": dry_run,
-                "complete": is_finished and not (recovery.unsearched or counts["failed"]),
-                "counts": {result: counts[result] for result in _LABELS},
-                "unsearched": recovery.unsearched,
-                "timeline": {
-                    "interval_s": recovery.timeline.width_s,
-                    "counts": recovery.timeline.rows(),
-                },
-            }
-            write(f"\n], {json.dumps(summary).removeprefix('{')}\n")
-    if not call.is_json:
+            write('{"documents": [')
+        try:
+            for document in documents:
+                if call.is_json:
+                    write(f"{',' * bool(counts)}\n{json.dumps(msgspec.to_builtins(document))}")
+                counts[document.result] += 1
+                has_copies |= document.new_id not in (None, document.id)
+                may_keep_copies |= document.is_under_key and document.erased_copies is None
+                erased_count += len(document.erased_copies or ())
+                if document.detail and len(listed) < _LISTED_MAX:
+                    name = escape_control_characters(document.key or document.id)
+                    listed.append(f"{name}: {document.detail}")
+            if may_keep_copies and self.selection.with_keys and not self.dry_run:
+                self.warn(OLDER_RELEASE_WARNING)
+            is_finished = True
+        finally:
+            if call.is_json:
+                write(f"\n], {json.dumps(self._summarise(is_finished)).removeprefix('{')}\n")
+        if call.is_json:
+            return
         for result in filter(counts.get, _LABELS):
             call.report(f"{counts[result]:>11,}  {_LABELS[result]}")
+        if erased_count and not self.dry_run:
+            call.report(f"{erased_count:>11,}  erased: a copy from an earlier run")
         for line in listed:
             call.report(line)
         if has_copies or sum(counts[key] for key in ("key_reused", "gone", "failed")) > len(listed):
-            call.report("To list every old and new id, repeat the command with -o json.")
-    return counts
+            same = f" {self.period.as_options()}" if self.period.is_relative else ""
+            call.report(f"To list every old and new id, repeat the command with{same} -o json.")
+
+    def _summarise(self, is_finished: bool) -> dict[str, object]:
+        recovery = self.recovery
+        return {
+            "dry_run": self.dry_run,
+            "complete": is_finished and not (recovery.unsearched or self.counts["failed"]),
+            "counts": {result: self.counts[result] for result in _LABELS},
+            "unsearched": recovery.unsearched,
+            "timeline": {
+                "interval_s": recovery.timeline.width_s,
+                "counts": recovery.timeline.rows(),
+            },
+            "period": self.period.as_json(),
+            "warnings": [*map(self.call.var.add_cluster_option_to_commands, self._warnings)],
+        }

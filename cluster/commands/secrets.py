@@ -7,7 +7,6 @@ accepts its content, ticket or handle on standard input, and no error message qu
 import os
 import sys
 from contextlib import closing
-from datetime import UTC, datetime
 from io import BytesIO
 from typing import Annotated, Any, Final
 
@@ -23,8 +22,10 @@ from cluster.commands.options import (
     TenantOption,
 )
 from cluster.commands.selection import decode_as_utf_8
+from cluster.commands.times import future_time, show_time
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import print_json, print_stderr
+from cluster.times import Time, as_datetime
 from docservice.client import secret_wire
 from docservice.client.arguments import CONTENT_BYTES_MAX
 from docservice.client.wire import TICKET_PREFIX, Answer, Request
@@ -61,14 +62,6 @@ class SecretInvocation(DocumentInvocation):
             return client.send(request)
 
 
-def _parse_time(text: str) -> datetime:
-    try:
-        at = datetime.fromisoformat(text)
-    except ValueError:
-        raise typer.BadParameter(f"{text} is not a time such as 2030-12-31T23:59.") from None
-    return at if at.tzinfo else at.replace(tzinfo=UTC)
-
-
 def create(
     call: SecretInvocation,
     purpose: Annotated[
@@ -87,11 +80,12 @@ def create(
         int | None, typer.Option(metavar="SECONDS", help="TTL: seconds until the secret expires.")
     ] = None,
     expires_at: Annotated[
-        datetime | None,
+        Time | None,
         typer.Option(
             metavar="TIME",
-            help="UTC time at which the secret expires, such as 2030-12-31T23:59.",
-            parser=_parse_time,
+            help="When the secret expires, such as 1h, 'tomorrow 09:00 local' or "
+            "2030-12-31T23:59 (UTC).",
+            parser=future_time,
         ),
     ] = None,
     subjects: Annotated[
@@ -115,12 +109,14 @@ def create(
     """
     if ttl is None and expires_at is None:
         raise UsageError("a secret must expire. Add --ttl SECONDS or --expires-at TIME.")
+    show_time(call, "--expires-at", expires_at)
+    expiry = as_datetime(expires_at.at_ms) if expires_at else None
     data = _read_content(content)
     if not (empty or data.strip()):
         raise UsageError("the secret is empty. Pass --empty to store it anyway.")
     names = [decode_as_utf_8(subject, "--subject") for subject in subjects or ()]
     with explain_client_errors("it is safe to repeat the command"):
-        request = secret_wire.create_request(data, _decoded(purpose), ttl, expires_at, names)
+        request = secret_wire.create_request(data, _decoded(purpose), ttl, expiry, names)
         response = call.send(request)
         created = secret_wire.created_in(response)
     fields = _fields_of(response)

@@ -118,6 +118,9 @@ class AdminCall(msgspec.Struct):
             if report.result == "recovered":
                 new_id = parse_document_id(report.new_id) or b""
                 self.trail.accesses.append(Access(new_id, None, "", "create", report.tenant))
+            for copy_id in () if is_dry_run else report.erased_copies or ():
+                erased_id = parse_document_id(copy_id) or b""
+                self.trail.accesses.append(Access(erased_id, None, "", "erase", report.tenant))
 
     def note_lookup(self) -> None:
         self._add_selected(self.arguments[0])

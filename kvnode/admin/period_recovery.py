@@ -7,18 +7,24 @@ Rules
 2. A repeat creates no second document. A copy has a derived id (``kvnode.admin.recovery``), and
    under its key a document replaces the deleted record.
 3. One document's failure is its result, and does not affect the others.
+4. Once a document is back under its key, the copies of earlier runs are erased. The application's
+   erasure of the key would miss them, and after an ordinary delete a later run would recover them.
+   A repeat finishes this step.
 """
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
+from kvnode.admin.document_erasure import new_erasing_tombstone
 from kvnode.admin.newest_record import fetch_newest_record
 from kvnode.admin.recovery import (
     RECOVERY_TIMEOUT_S,
     choose_copy,
     describe_obstacle,
+    find_recovered_copies,
     log_recovery,
     store_copy,
 )
@@ -31,9 +37,11 @@ from kvnode.errors import (
     Unavailable,
 )
 from kvnode.model.attributes import decode_attributes
-from kvnode.model.record import Record
-from kvnode.model.recovery import deletion_time_ms, successor_under_key
+from kvnode.model.record import Create, Record
+from kvnode.model.recovery import deletion_time_ms, is_copy_of, successor_under_key
 from kvnode.node import Node
+from kvnode.runtime.work import await_callback_result
+from kvnode.services.removal.document_plan import RecoveredCopy
 from kvnode.store import STRICT_MAJORITY_WRITE, single_result_or_raise
 from kvnode.topology.ids import DocumentId, format_document_id, is_derived_from_key, is_secret_id
 from kvnode.views.formatting import format_list
@@ -62,7 +70,10 @@ async def recover_page(node: Node, request: RecoveriesRequest, operator: str) ->
     documents: list[DocumentRecovery] = []
     for start in range(0, len(request.stored_ids), _CONCURRENT_DOCUMENTS):
         batch = request.stored_ids[start : start + _CONCURRENT_DOCUMENTS]
-        documents += await asyncio.gather(*(page.recover(DocumentId(raw)) for raw in batch))
+        stored_ids = [*map(DocumentId, batch)]
+        reports = await asyncio.gather(*map(page.recover, stored_ids))
+        # This waits for the batch, which may also be recovering a deleted copy.
+        documents += await asyncio.gather(*map(page.erase_copies, stored_ids, reports))
     return Recoveries(documents)
 
 
@@ -72,6 +83,8 @@ class _Page:
     def __init__(self, node: Node, request: RecoveriesRequest, by: str) -> None:
         self._node, self._selector = node, Selector(node, request.selection)
         self._selection, self._is_dry_run, self._by = request.selection, request.dry_run, by
+        #: By stored id, the documents with a key that were read and await ``erase_copies``.
+        self._keyed: dict[DocumentId, Create] = {}
 
     async def recover(self, stored_id: DocumentId) -> DocumentRecovery:
         node = self._node
@@ -92,15 +105,57 @@ class _Page:
             )
             if unread:
                 raise Unavailable(f"its replicas on {format_list(sorted(unread))} did not respond")
+            keeps_key = self._selection.with_keys and is_derived_from_key(stored_id)
+            if keeps_key and record.create is not None:
+                self._keyed[stored_id] = record.create
             if settled := self._judge(record, report):
                 return settled
-            if self._selection.with_keys and is_derived_from_key(stored_id):
+            if keeps_key:
                 return await self._put_under_key(stored_id, record, report)
             if node.settings.secure and attributes.tenant is None:
                 return replace(report, result="failed", detail=_NO_TENANT)
             return await self._copy(document_id, record, report)
         except (StoreError, AdminRequestRefused) as error:
             return replace(report, result="failed", detail=str(error))
+
+    async def erase_copies(
+        self, stored_id: DocumentId, report: DocumentRecovery
+    ) -> DocumentRecovery:
+        """Apply rule 4 to a result of ``recover``, and return the final report."""
+        original = self._keyed.pop(stored_id, None)
+        if original is None or not (report.is_under_key or report.result == "recoverable"):
+            return report
+        node, erased = self._node, list[str]()
+        document_id = node.tenant_scoped_document_id(stored_id, report.tenant)
+        try:
+            copies, unread = await find_recovered_copies(
+                node, report.tenant, document_id, original.created_at_ms
+            )
+            for copy in copies:
+                if is_copy_of(original, copy.record.create, copy.recovered_ms):
+                    if not self._is_dry_run:
+                        await self._erase(copy, report.tenant)
+                    erased.append(format_document_id(copy.id))
+            if unread:
+                raise Unavailable(f"{format_list(sorted(unread))} did not respond")
+        except (StoreError, AdminRequestRefused) as error:
+            if self._is_dry_run:
+                return report
+            detail = f"it is back under its key, but an earlier copy may remain: {error}"
+            report = replace(report, result="failed", detail=detail)
+        return replace(report, erased_copies=erased)
+
+    async def _erase(self, copy: RecoveredCopy, tenant: str) -> None:
+        node = self._node
+        tombstone = new_erasing_tombstone(node, node.clock.now_ms()).naming(copy.record)
+        deadline_s = node.clock.monotonic_s() + RECOVERY_TIMEOUT_S
+        arguments = copy.stored_id, Record(None, tombstone), STRICT_MAJORITY_WRITE, deadline_s
+        await await_callback_result(partial(node.coordinator.delete, *arguments))
+        fields = {"tenant": tenant} if tenant else {}
+        document = format_document_id(copy.id)
+        node.log.info(
+            "erasure.requested", document=document, by=self._by, result="erased", **fields
+        )
 
     def _judge(self, record: Record, report: DocumentRecovery) -> DocumentRecovery | None:
         """Return the report of a record that must stay as it is, or None to recover it."""

@@ -89,6 +89,15 @@ def successor_under_key(deleted: Record, now_ms: int) -> Create:
     return replace(original, created_at_ms=now_ms, attributes=attributes, generation=0)
 
 
+def is_copy_of(original: Create, copy: Create | None, recovered_ms: int) -> bool:
+    """Return whether a key's copy stands for this document, and not for an earlier one.
+
+    ``recovered_ms`` is the date of the copy, or of the first one if it is a copy of a copy.
+    """
+    is_same = copy is not None and copy.checksum == original.checksum
+    return is_same and recovered_ms >= original_date_ms(original)
+
+
 def may_follow(wanted: Create, previous: Record | None) -> bool:
     """Return False if a put recovers a document, but its free key has another record (rule 3)."""
     recovery = recovery_in(wanted.attributes)

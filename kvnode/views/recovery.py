@@ -8,6 +8,8 @@ from msgspec import Meta
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 DOCUMENTS_PER_RECOVERY_MAX: Final = 100
+#: The latest time in a selection.
+TIME_MS_MAX: Final = 1 << 47
 
 RecoveryResult = Literal[
     "recoverable",  # Only in a dry run.
@@ -18,7 +20,7 @@ RecoveryResult = Literal[
     "failed",
 ]
 _StoredId = Annotated[bytes, Meta(min_length=DOCUMENT_ID_BYTES, max_length=DOCUMENT_ID_BYTES)]
-_UnixTimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
+_UnixTimeMs = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]
 
 
 class RecoverySelection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -88,6 +90,13 @@ class DocumentRecovery(msgspec.Struct, frozen=True):
     new_id: str | None = None
     #: Why the document was not recovered.
     detail: str = ""
+    #: The earlier copies of a document that returns under its key, which are erased. None for any
+    #: other document, from release 0.8, and in a dry run that could not read them.
+    erased_copies: list[str] | None = None
+
+    @property
+    def is_under_key(self) -> bool:
+        return self.new_id == self.id
 
 
 class Recoveries(msgspec.Struct, frozen=True):

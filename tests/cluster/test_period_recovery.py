@@ -77,12 +77,43 @@ def test_tenant_gets_its_deleted_documents_back_and_nothing_else(secure, tmp_pat
     wait_until(lambda: logged().count("create") == 2 and logged().count("recover") >= 2)
 
 
+def test_recovery_with_keys_erases_the_copy_of_an_earlier_one(secure, tmp_path):
+    with client_of(secure, "eu") as eu:
+        for key in ("alone", "together"):
+            eu.put(key, key=key, subjects=["ann"])
+            eu.delete(key=key)
+        single = "recover", "--tenant", "eu", "--key", "alone"
+        for words in (single, (*SINCE, "--yes")):
+            warning = secure.stele(*words).stderr
+            assert "will not find it" in warning
+            assert "reuse_deleted_keys true" in warning
+        copies = {one.content: one.id for one in eu.get_subject_documents("ann").documents}
+
+        secure.stele("config", "set", "documents.reuse_deleted_keys", "true")
+        alone = json.loads(secure.stele(*single, "--with-keys", "-o", "json").stdout)
+        assert alone["erased_copies"] == [copies["alone"]]
+        assert "erases 1 copy" in secure.stele(*SINCE, "--with-keys", "--dry-run").stderr
+        assert eu.get(copies["together"]).content == "together"
+        assert "1  erased: a copy" in secure.stele(*SINCE, "--with-keys", "--yes").stdout
+        found = eu.get_subject_documents("ann")
+        assert (sorted(one.key for one in found.documents), found.recoverable) == (
+            sorted(copies),
+            [],
+        )
+
+    def count_erasures():
+        return (tmp_path / "access.log").read_text().count('"op":"erase"')
+
+    wait_until(lambda: count_erasures() == 2)
+
+
 @pytest.mark.parametrize(
     "options",
     [
         ("--yes",),
         ("--subject", "ann"),
-        ("--since", "yesterday"),
+        ("--since", "2001-01-01 14.30"),
+        ("--with-keys",),
         ("--since", "1960-01-01"),
         ("--since", "2001-01-02", "--until", "2001-01-01"),
         ("--since", "2001-01-01", "--key", "k"),

@@ -15,6 +15,7 @@ from cluster.admin.api import RequestRejected
 from cluster.recovery.driver import PeriodRecovery
 from kvnode.admin import erasure_routes, period_recovery, recovery_search
 from kvnode.admin.newest_record import fetch_newest_record
+from kvnode.errors import Unavailable
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.endings import Cause, new_ending
 from kvnode.model.record import Record, Tombstone
@@ -78,7 +79,7 @@ async def put(cluster, stored_id, content):
         wanted = replace(
             successor_under_key(deleted, node.clock.now_ms()),
             content=content,
-            checksum=bytes(32),
+            checksum=deleted.create.checksum if content == deleted.create.content else bytes(32),
             fingerprint=b"f" * 16,
             attributes=deleted.create.attributes,
         )
@@ -191,6 +192,48 @@ async def test_subject_selects_its_documents_and_stays_with_them(cluster):
     after = await newest(cluster, ann)
     attributes = replace(decode_attributes(after.create.attributes), recovered=None)
     assert (after.generation, attributes) == (1, decode_attributes(before.create.attributes))
+
+
+@pytest.mark.parametrize("copy_is", ["live", "deleted", "recovered again", "left by a failure"])
+@simulated(TWO_REGIONS)
+async def test_later_recovery_with_keys_leaves_one_document(cluster, copy_is):
+    keep_old_values(cluster)
+    stored_id = await create(cluster, "a1", "x", "ann", key="k", quorum=3)
+    await level(cluster)
+    await delete(cluster, stored_id)
+    found, _ = await recover(cluster)
+    copy_id = parse_document_id(found[stored_id].new_id)
+    if copy_is in ("deleted", "recovered again"):
+        await delete(cluster, copy_id)
+    if copy_is == "recovered again":
+        assert (await recover(cluster))[0][copy_id].result == "recovered"
+    if copy_is == "left by a failure":
+        with patch.object(period_recovery._Page, "_erase", side_effect=Unavailable("no quorum")):
+            assert results((await recover(cluster, with_keys=True))[0]) == {"failed": 1}
+    found, _ = await recover(cluster, with_keys=True)
+    assert format_document_id(copy_id) in found[stored_id].erased_copies
+    for _ in range(2):
+        await level(cluster)
+        assert [live_contents(cluster, name) for name in ("a1", "b1")] == [{"<x>": 1}] * 2
+        await recover(cluster, with_keys=True)
+    await delete(cluster, stored_id, erase=True)
+    await asyncio.sleep(SETTLED_S)
+    assert holders(cluster, "x") == [], "the erasure of the key has left a copy"
+
+
+@pytest.mark.parametrize("content", [b"<old>", b"<new>"])
+@simulated(SETTINGS)
+async def test_recovery_with_keys_spares_the_copy_of_an_earlier_document(cluster, content):
+    stored_id = await create(cluster, "a1", "old", key="k", quorum=3)
+    await delete(cluster, stored_id)
+    await recover(cluster)
+    await asyncio.sleep(SETTLED_S)
+    await put(cluster, stored_id, content)
+    await delete(cluster, stored_id)
+    found, _ = await recover(cluster, with_keys=True)
+    assert (found[stored_id].result, found[stored_id].erased_copies) == ("recovered", [])
+    await level(cluster)
+    assert live_contents(cluster).total() == 2
 
 
 @simulated(erasing())

@@ -129,8 +129,9 @@ WALL_CLOCK_READERS = {
         kvnode.admin.health.findings_by_check kvnode.admin.reports.report_status
     """,
     "is a host's time, which the cluster's limits": "cluster.backup.writer.running.now_ms",
+    "is the operator's time, as in --since 1h": "cluster.commands.times._host_now_ms",
     "logs, reports, or labels a file": """
-        cluster.commands.logs cluster.commands.prometheus.show_backup_age
+        cluster.commands.prometheus.show_backup_age
         cluster.commands.tables.format_log_event cluster.local.supervisor._warning_log_line
         cluster.loading.sending._may_have_expired cluster.loading.sending._verify_read_back
         cluster.backup.storage.backends._upload cluster.local.balancer.write_reloadable_config

@@ -83,19 +83,12 @@ class ExportedLine(NamedTuple):
     secret_id: str = ""
 
 
-def live_documents(
-    lines: Iterable[BackupLine], now_ms: int, since_ms: int = 0, until_ms: int | None = None
-) -> Iterator[BackupLine]:
-    """Yield the documents that are neither deleted nor expired, and no secret.
-
-    Only those created at or after ``since_ms``, and before ``until_ms``, are included.
-    """
+def live_documents(lines: Iterable[BackupLine], now_ms: int) -> Iterator[BackupLine]:
+    """Yield the documents that are neither deleted nor expired, and no secret."""
     for line in lines:
-        if not is_live_document(line, now_ms) or line.created_at_ms < since_ms:
+        if not is_live_document(line, now_ms):
             continue
-        if (document_id := parse_document_id(line.id)) and is_secret_id(document_id):
-            continue
-        if until_ms is None or line.created_at_ms < until_ms:
+        if not ((document_id := parse_document_id(line.id)) and is_secret_id(document_id)):
             yield line
 
 

@@ -15,17 +15,21 @@ from msgspec.structs import replace
 from cluster.admin import api
 from cluster.admin.api import RequestRejected
 from cluster.backup.format.manifest import read_manifest, write_manifest
+from cluster.backup.format.origin import Origin
 from cluster.backup.restore import driver
 from cluster.backup.restore.exporting import ExportFormat as Written
 from cluster.backup.restore.exporting import live_documents, open_export, read_exported_lines
 from cluster.backup.storage.backends import DirectoryStorage
 from cluster.commands import restore
-from cluster.commands.options import OutputFormat, Reporter, parse_time_ms
+from cluster.commands.export_selection import Selection
+from cluster.commands.options import OutputFormat, Reporter
+from cluster.commands.times import Period
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, explain_write_errors
 from cluster.loading.documents import Document
 from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputFormat, InputOptions
+from cluster.times import Time
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import format_document_id
@@ -121,16 +125,6 @@ def test_invalid_export_line_is_rejected_with_file_and_line_number(place, text):
         list(read_exported_lines([InputFile(path)]))
 
 
-def test_time_without_a_zone_is_parsed_as_utc(monkeypatch):
-    """The host's time zone must not matter."""
-    with monkeypatch.context() as patch:
-        patch.setenv("TZ", "XYZ-9")
-        time.tzset()
-        times = [parse_time_ms(text) for text in ("1970-01-02", "1970-01-02T09:00+09:00")]
-    time.tzset()
-    assert times == [86_400_000] * 2
-
-
 def test_export_selects_live_documents_by_creation_time():
     alive = [
         BackupLine("a", "1", 10),
@@ -143,7 +137,8 @@ def test_export_selects_live_documents_by_creation_time():
         BackupLine("f"),
     ]
     assert [line.id for line in live_documents([*gone, *alive], NOW_MS)] == ["a", "b", "c"]
-    assert [line.id for line in live_documents([*gone, *alive], NOW_MS, 20, 30)] == ["b"]
+    selection = Selection(None, None, Period(Time(20), Time(30)))
+    assert [line.id for line in selection.filter(alive, Origin(), None)] == ["b"]
 
 
 UNREAD = {"b1": "it does not answer", "b2": "No route to host"}

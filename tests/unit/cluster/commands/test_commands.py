@@ -135,7 +135,6 @@ get 1234 --key k              | specify either a document id or --key KEY.
 get 1234 -c a/b               | --consistency is 'a/b', but must be one of: one, two, quorum
 owners 1234                   | 1234 is not a document id
 trace 1234                    | 1234 is neither a trace id
-events --since soon           | --since soon is not a duration. Use a value such as 90s,
 layout --var x plan           | there is no cluster in x (no cluster.toml). Create one with `
 down --var x                  | there is no cluster in x (no cluster.toml). Create one with `
 start a1 --var x              | there is no cluster in x (no cluster.toml). Create one with `

@@ -191,4 +191,5 @@ def test_events_command_reports_events_lost_to_eviction_or_a_restart(
             rings[name].append(json.dumps(event | {"incarnation": incarnation}))
     serve_events(monkeypatch, rings)
     _, err = stele(capsys, "events", "--no-follow", "--since", since, "--var", str(tmp_path))
-    assert [line.partition(" no longer has")[0] for line in err.splitlines()] == named
+    notes = [line for line in err.splitlines() if not line.startswith(("period:", "local:"))]
+    assert [line.partition(" no longer has")[0] for line in notes] == named

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from scripts.stage.cluster import LocalCluster
-from tests.support.clusters import QUICK
+from tests.support.clusters import QUICK, UNTRACED
 
 pytestmark = pytest.mark.cluster
 
@@ -17,7 +17,7 @@ FOUND_IN_SHOP = "Such a document exists in tenant shop. If you meant that one, p
 def secure(tmp_path_factory):
     """A secure cluster whose only documents are shop's: one of Ann, and a deleted one of Bob."""
     with closing(
-        LocalCluster(tmp_path_factory.mktemp("tenants"), nodes=1, config=QUICK)
+        LocalCluster(tmp_path_factory.mktemp("tenants"), nodes=1, config=QUICK + UNTRACED)
     ) as cluster:
         cluster.stele("up", "--secure", *cluster.up_options)
         cluster.stele("token", "new", "shop", "--tenant", "shop")

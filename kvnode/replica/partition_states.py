@@ -1,6 +1,6 @@
 """``PartitionStates`` decides what this node may do with its replica of each partition.
 
-Five independent facts restrict a replica. Each row shows what remains allowed, and a replica in
+Several independent facts restrict a replica. Each row shows what remains allowed, and a replica in
 several states has the restrictions of them all.
 
     state          the replica may have ...    write    read     answer alone   vote
@@ -8,6 +8,9 @@ several states has the restrictions of them all.
     current                                    yes      yes      yes            yes
     behind         missed recent writes        yes      yes      no             yes
     aside          deletes in a slow commit    yes      yes      no             yes
+    region behind  missed a region's writes    yes      yes      no             yes
+    wrong clock    misjudged an expiry         yes      yes      no             yes
+    not read from  missed writes in a move     yes      yes      no             yes
     on probation   lost acknowledged writes    yes      yes (1)  no             no
     without lease  an outdated disk            yes      no       no             no
     fenced         documents that were purged  (2)      no       no             no
@@ -20,12 +23,15 @@ owner that has compared the partition with this node.
     behind         at a start, pause or lost link,  ``kvnode.services.repair.catchup``
                    a full disk or rejected delete
     aside          on request, or in a long commit  once its earlier changes are durable
+    region behind  when its region returns          ``kvnode.services.regions.catchup``
+    wrong clock    once its peers outvote it        ``kvnode.clocks.guard``
+    not read from  during a layout change           ``kvnode.topology.layout``
     on probation   with a fence, or a lost record   ``kvnode.services.repair.probation``
     without lease  at a start, or when it expires   ``kvnode.services.membership.lease_manager``
     fenced         on an old disk, or a new owner   ``kvnode.services.repair.ledger``
 
-Fences and probations are stored on disk. A node that does not own a partition may do nothing. While
-another region is *ahead*, no partition is answered alone (``kvnode.services.regions.catchup``).
+Every right is computed from these facts when it is needed, so no change has to withdraw a right.
+Fences and probations are stored on disk. A node that does not own a partition may do nothing.
 """
 
 from collections.abc import Callable, Sequence
@@ -98,11 +104,8 @@ class PartitionStates:
         self.regions_ahead: Sequence[str] = ()
         #: Whether this node waits for those writes before it becomes ready.
         self.is_returning = False
-        self.probation = Probation(engine, clock, self.invalidate)
+        self.probation = Probation(engine, clock)
         self.pauses = PauseDetector(clock)
-        #: Caches ``may_answer_alone``: for each partition, until when it is true.
-        self._answers_alone_until_s = [-inf] * partitions
-        self._is_cache_empty = True
 
     def load_from_disk(self) -> None:
         """Load the purge states, fences and probations from the database."""
@@ -138,19 +141,12 @@ class PartitionStates:
 
     def may_answer_alone(self, partition: int) -> bool:
         """Return whether this node may answer reads of a partition without consulting a peer."""
-        # Every read gets here, so the usual case calls no Python function.
-        now_s = self._now_s
-        if self._answers_alone_until_s[partition] > now_s() < self.pauses.awake_until_s:
-            return True
-        if (
-            not self.may_read_for_clients(partition)
-            or self.read_caveat(partition)
-            or self.regions_ahead
-        ):
-            return False
-        self._answers_alone_until_s[partition] = self.leased_until_s[partition]
-        self._is_cache_empty = False
-        return True
+        return (
+            self.may_read_for_clients(partition)
+            # This call notices a pause, which may change ``regions_ahead``.
+            and self.read_caveat(partition) is None
+            and not self.regions_ahead
+        )
 
     def may_vote(self, partition: int) -> bool:
         """Return whether this replica counts toward the majority of a take or a key's election."""
@@ -200,40 +196,15 @@ class PartitionStates:
     def step_aside(self) -> None:
         """Answer no read alone until all changes so far are durable, and so visible to reads."""
         self.aside_count += 1
-        self.invalidate()
         self._engine.call_when_durable(self._step_back_in)
 
     def _step_back_in(self) -> None:
         self.aside_count -= 1
 
-    def set_regions_ahead(self, regions: Sequence[str]) -> None:
-        if regions:
-            self.invalidate()
-        self.regions_ahead = regions
-
-    def set_behind(self, partitions: frozenset[int]) -> None:
-        if not partitions <= self.behind:
-            self.invalidate()
-        self.behind = partitions
-
-    def set_lease(self, partition: int, until_s: float) -> None:
-        if until_s < self.leased_until_s[partition]:
-            self.invalidate()
-        self.leased_until_s[partition] = until_s
-
     def set_fenced(self, partition: int, fenced: bool) -> None:
         """Take a partition out of service, or return it to service, in the current batch."""
         state = self._lifecycle.purge_state(partition)
         self.set_purge_state(partition, msgspec.structs.replace(state, fenced=fenced))
-
-    def invalidate(self) -> None:
-        """Make the next read of each partition check again whether it may be answered alone.
-
-        Only a new layout and a wrong clock need a call from outside this class.
-        """
-        if not self._is_cache_empty:
-            self._answers_alone_until_s = [-inf] * self._partitions
-            self._is_cache_empty = True
 
     # How far tombstones have been purged.
 

@@ -10,7 +10,7 @@ when a corrupt record is replaced. The replica accepts writes as usual. It has n
 responses do not count toward a read quorum, until ``kvnode.services.repair.probation`` allows it.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from kvnode.runtime.ports import Clock
 from kvnode.storage.commit import Engine
@@ -23,16 +23,11 @@ from kvnode.storage.keys import (
 
 
 class Probation:
-    """The partitions in which this replica may not vote. The set is stored on disk.
+    """The partitions in which this replica may not vote. The set is stored on disk."""
 
-    Args:
-        on_start: Called whenever a probation starts, and therefore whenever a partition is fenced.
-    """
-
-    def __init__(self, engine: Engine, clock: Clock, on_start: Callable[[], None]) -> None:
+    def __init__(self, engine: Engine, clock: Clock) -> None:
         self._engine = engine
         self._clock = clock
-        self._on_start = on_start
         #: The start of each partition's probation, or of this process if that is later, as a
         #: reading of ``Clock.monotonic_with_suspend_s``.
         self.started_at_s: dict[int, float] = {}
@@ -51,7 +46,6 @@ class Probation:
     def _start_in_memory(self, partition: int) -> None:
         self.started_at_s[partition] = self._clock.monotonic_with_suspend_s()
         self.excluded_from_reads.add(partition)
-        self._on_start()
 
     def end(self, partition: int) -> None:
         """Let this replica count toward every majority of a partition again."""

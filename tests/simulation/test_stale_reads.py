@@ -188,15 +188,18 @@ async def test_node_that_is_too_busy_for_its_timers_does_not_count_as_paused(clu
             assert answers_alone(cluster, "a3", document_id)
 
 
-@pytest.mark.parametrize("cause", ["fence", "clock"])
+@pytest.mark.parametrize("cause", ["fence", "clock", "slow delete"])
 @simulated()
 async def test_node_stops_answering_alone_at_once(cluster, cause):
-    """The right to answer alone is cached."""
     document_id, machine = await secret(cluster), cluster.nodes["a3"]
     await caught_up(cluster)
     assert answers_alone(cluster, "a3", document_id)
     if cause == "fence":
         machine.serving.background.ledger.fence_all()
+    elif cause == "slow delete":
+        machine.commit_latency_s = 2.0, 2.0
+        await cluster.delete("a1", document_id)
+        assert machine.stored(document_id).tombstone is None, "its disk still has the document"
     else:
         machine.clock.jump(3600.0)
         machine.serving.state.clock_guard.check_for_jump()

@@ -181,7 +181,6 @@ class ClockSkewMonitor(ServiceBase):
             guard.record_new_cluster(has_all_members=not unheard)
 
     def _on_clock_trust_change(self) -> None:
-        self._states.invalidate()
         if self._clock_guard.is_wrong:
             self._log.error("clock.distrusted", reason=self._clock_guard.wrong_clock_message)
             # The peers may have jumped as well, and then this node need not stop serving.

@@ -174,7 +174,7 @@ class LeaseManager(ServiceBase):
             self._node_state.is_layout_unconfirmed = False
             for partition, others in self._same_region_replicas.items():
                 if not others:
-                    self._states.set_lease(partition, inf)
+                    self._states.leased_until_s[partition] = inf
 
     def layout_changed(self) -> None:
         """Recompute each partition's replicas after a layout change.
@@ -199,7 +199,7 @@ class LeaseManager(ServiceBase):
         for partition, others in self._same_region_replicas.items():
             if partition not in before or self._has_outgrown_lease(partition, before[partition]):
                 must_wait = others or self._node_state.is_layout_unconfirmed
-                self._states.set_lease(partition, -inf if must_wait else inf)
+                self._states.leased_until_s[partition] = -inf if must_wait else inf
                 if self._confirmed_checkin_sent_at_s:
                     self._renew_lease(partition)
 
@@ -393,7 +393,8 @@ class LeaseManager(ServiceBase):
         ):
             return
         checkin_times_s = map(self._confirmed_checkin_sent_at_s.get, others)
-        self._states.set_lease(partition, lease_expiry_s(checkin_times_s, self._lease_duration_s))
+        expiry_s = lease_expiry_s(checkin_times_s, self._lease_duration_s)
+        self._states.leased_until_s[partition] = expiry_s
 
     def _must_wait_for_peer_confirmation(self, peer: NodeId, now_s: float) -> bool:
         """Return whether a new lease must wait until ``peer`` has confirmed this node's disk.

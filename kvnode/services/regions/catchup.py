@@ -194,9 +194,9 @@ class RegionCatchUp(ServiceBase):
         is_waiting = region_states.is_own_region_returning or (
             self._states.is_returning and now_s < self._reconnecting_until_s
         )
-        self._states.set_regions_ahead(
-            [region for region in self._lags if is_waiting or region in self._connected_regions]
-        )
+        self._states.regions_ahead = [
+            region for region in self._lags if is_waiting or region in self._connected_regions
+        ]
 
     def _on_cut_off(self, region: str, now_s: float) -> None:
         """Record that a region has been disconnected until now."""

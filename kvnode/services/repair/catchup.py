@@ -126,7 +126,7 @@ class CatchUp(ServiceBase):
 
     def _update_behind(self) -> None:
         if self._is_missing_writes:
-            self._states.set_behind(frozenset(self._rings.partitions_of(self._node)))
+            self._states.behind = frozenset(self._rings.partitions_of(self._node))
             return
         is_reconnecting = self._pauses.is_reconnecting()
         by_peer = (
@@ -134,7 +134,7 @@ class CatchUp(ServiceBase):
             for peer, partitions in self._awaited.items()
             if is_reconnecting or self._transport.connected(peer)
         )
-        self._states.set_behind(frozenset(chain.from_iterable(by_peer)))
+        self._states.behind = frozenset(chain.from_iterable(by_peer))
 
     async def run_once(self) -> RunOutcome:
         self._pauses.check_for_pause()

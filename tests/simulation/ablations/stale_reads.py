@@ -125,12 +125,13 @@ def busy_node_counts_as_paused(patch):
 
 @instead(
     PartitionStates,
-    "invalidate",
+    "may_answer_alone",
     "assert not True",
     partial(tests.test_node_stops_answering_alone_at_once, 0, cause="fence"),
 )
-def right_to_answer_alone_never_withdrawn(self):
-    """The cached right to answer alone survives a fence."""
+def right_to_answer_alone_never_withdrawn(self, partition):
+    """The right to answer alone survives a fence."""
+    return True
 
 
 @instead(Read, "_depends_on_probation", _SERVED, _QUORUM)

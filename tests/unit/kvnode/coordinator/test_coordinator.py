@@ -973,7 +973,6 @@ async def test_node_reads_locally_only_if_it_owns_the_partition_and_holds_its_le
         for partition, owners in enumerate(PARTITIONS):
             assert region.coordinator.can_read_locally(partition) == (here in owners and sure)
         replica.states.leased_until_s[:] = [-inf] * len(PARTITIONS)
-        replica.states.invalidate()
 
 
 @pytest.mark.parametrize("here", [None, LIVE])

@@ -258,7 +258,7 @@ REFUSALS = {
     ),
     "it has not heard from itself": (lambda net: net.away.update({A1, A3}), None),
     "an owner has no lease": (
-        lambda net: net.nodes[A2].replica.states.set_lease(0, -inf),
+        lambda net: net.nodes[A2].replica.states.leased_until_s.__setitem__(0, -inf),
         (A2, "lease"),
     ),
     "an absent one returns": (

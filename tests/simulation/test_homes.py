@@ -334,6 +334,32 @@ async def test_region_serves_only_once_it_has_what_was_decided_without_it(cluste
 
 
 @simulated(TWO)
+async def test_returning_region_serves_no_native_read(cluster):
+    """Such a read bypasses the coordinator, which rejects all others."""
+    await _declare_gone_and_back(cluster)
+    for name in B:
+        cluster.nodes[name].start()
+
+    def has_checked_up_to(stage):
+        nodes = [node for name in B if (node := cluster.nodes[name].node)]
+        for node in nodes:
+            is_returning = node.state.region_states.is_own_region_returning
+            assert not (is_returning and node.coordinator.can_read_locally(0)), "a native read"
+        return len(nodes) == len(B) and _states(cluster, "b1").return_counter_of("b") >= 4 + stage
+
+    await cluster.until(lambda: has_checked_up_to(ReturnStage.CATCHING_UP), 60, "no rebuild", 0.001)
+    # Cut off, the region stays at this stage, and its replicas leave their probation.
+    for link in _links(cluster, "a", "b"):
+        cluster.loop.network.cut(*link)
+    for _ in range(300):
+        await asyncio.sleep(0.1)
+        assert not has_checked_up_to(ReturnStage.SERVING)
+    assert cluster.nodes["b1"].serving.replica.states.read_caveat(0) is None
+    cluster.loop.network.heal_all()
+    await cluster.until(lambda: has_checked_up_to(ReturnStage.SERVING), 60, "no return", 0.001)
+
+
+@simulated(TWO)
 async def test_returning_region_serves_if_no_other_is_left(cluster):
     await _declare_gone_and_back(cluster)
     for name in B:

@@ -7,6 +7,7 @@ from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.fast_take import FastTakes, _Batch
 from kvnode.coordinator.take import _TakeAttempt
 from kvnode.services.regions import gone_region_tracker
+from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.readmission import Readmission
 from kvnode.state.cluster_state import RegionStates
 from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
@@ -165,6 +166,20 @@ def returning_region_serves_clients(self, original):
     """A region serves clients while the others still decide without it."""
     original(self)
     self.is_own_region_returning = False
+
+
+@instead(
+    RegionCatchUp,
+    "_update",
+    "a native read",
+    partial(tests.test_returning_region_serves_no_native_read, 0),
+)
+def returning_region_answers_alone(self, original):
+    """A returning region that is cut off serves native reads, because no region is ahead."""
+    original(self)
+    self._states.regions_ahead = [
+        region for region in self._states.regions_ahead if region in self._connected_regions
+    ]
 
 
 @instead(

@@ -912,9 +912,9 @@ async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypat
     here.disk_low = True
     assert await error_of_create() is DiskLow
     here.disk_low = False
-    region.coordinator.writes.may_coordinate = False
+    region.coordinator.admission.may_coordinate = False
     assert await error_of_create() is NotActiveMember
-    region.coordinator.writes.may_coordinate = True
+    region.coordinator.admission.may_coordinate = True
     node_state_of(here).region_states.merge({node_state_of(here).region_states.own_region: 1})
     assert await error_of_create() is Unavailable
     node_state_of(here).region_states.merge({node_state_of(here).region_states.own_region: 2})

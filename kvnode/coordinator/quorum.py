@@ -7,7 +7,8 @@ the property tests run the same code.
 
 Rules
 -----
-1. A verdict never changes once it is REACHED or LOST.
+1. A request acts on the first verdict that is REACHED or LOST. By the counts alone, that verdict
+   never changes.
 2. A node counts once, even if it responds several times, or as both a replica and a fallback node.
 3. In a sloppy quorum, a hint on a fallback node counts toward W. The write's durability then
    depends on that hint.
@@ -16,12 +17,16 @@ Rules
    "absent" only if the number of such responses is at least R and a majority of N. The remaining
    replicas must also have responded or timed out, because one of them may have the only copy of a
    document that was just acknowledged.
+5. A read needs more responses while its record is older than the client has seen, depends on a
+   replica on probation, or is a document that only replicas with a caveat have confirmed
+   (``kvnode.coordinator.read``, rules 5, 7 and 8). That ends once all replicas have responded.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, sections 4.5 and 4.6.
 """
 
 from enum import Enum, auto
 
+from kvnode.model.record import Record, VersionSeenByClient
 from kvnode.topology.ids import NodeId
 
 
@@ -87,8 +92,25 @@ class ReadTally:
     node to respond.
     """
 
-    def __init__(self, required: int, copies: int, queryable_count: int) -> None:
-        self.required = required
+    # Few reads change these, and every assignment in the constructor would slow down all reads.
+    #: How many of the responding replicas are behind or on probation.
+    caveat_count = 0
+    nodes_on_probation: tuple[NodeId, ...] = ()
+    #: The caller sets this once it has waited long enough for a replica without a caveat.
+    confirmation_wait_expired = False
+
+    def __init__(
+        self,
+        required: int,
+        copies: int,
+        queryable_count: int,
+        seen: VersionSeenByClient | None = None,
+    ) -> None:
+        self.required, self.copies, self._seen = required, copies, seen
+        #: The result of merging the records so far. The caller merges them.
+        self.record: Record | None = None
+        #: The responses of replicas, without those of fallback nodes.
+        self.replica_count = 0
         self.absent_responses_required = max(required, copies // 2 + 1)
         self.pending_count = queryable_count
         self.found_count = 0
@@ -109,12 +131,58 @@ class ReadTally:
         """Count a node that did not respond, or that can't tell whether the document exists."""
         self.pending_count -= 1
 
+    def add_caveat(self, node: NodeId, *, is_on_probation: bool) -> None:
+        """Record that the read may not rely on the response that a replica has just sent."""
+        self.caveat_count += 1
+        if is_on_probation:
+            self.nodes_on_probation += (node,)
+
+    @property
+    def needed_count(self) -> int:
+        """How many responses the result so far needs (rule 4)."""
+        return self.required if self.found_count else self.absent_responses_required
+
+    @property
+    def reliable_count(self) -> int:
+        """The number of responses that do not come from a replica on probation."""
+        return self.found_count + self.absent_count - len(self.nodes_on_probation)
+
+    @property
+    def has_only_absent_responses(self) -> bool:
+        return self.absent_count > 0 and not self.found_count
+
+    def is_older_than_client_has_seen(self) -> bool:
+        return self._seen is not None and not self._seen.is_satisfied_by(self.record)
+
+    def depends_on_probation(self) -> bool:
+        """Whether the read lacks its quorum without the replicas on probation."""
+        return bool(self.nodes_on_probation) and 1 < self.needed_count > self.reliable_count
+
+    def is_unconfirmed(self) -> bool:
+        """Whether the result is a document, and no up-to-date replica has responded."""
+        record = self.record
+        return self.replica_count == self.caveat_count and bool(record and not record.tombstone)
+
+    def awaits_confirmation(self) -> bool:
+        """Whether the read still waits for a peer of a replica that is behind."""
+        return (
+            self.caveat_count > 0 and self.is_unconfirmed() and not self.confirmation_wait_expired
+        )
+
     @property
     def verdict(self) -> QuorumState:
         """Whether the read quorum is REACHED, LOST or PENDING.
 
         If it is REACHED and no node had a record, the document is absent.
         """
+        counted = self._verdict_by_count()
+        if counted is not QuorumState.REACHED or self.replica_count >= self.copies:
+            return counted
+        if self.is_older_than_client_has_seen() or self.depends_on_probation():
+            return QuorumState.PENDING if self.pending_count else QuorumState.LOST
+        return QuorumState.PENDING if self.pending_count and self.awaits_confirmation() else counted
+
+    def _verdict_by_count(self) -> QuorumState:
         answered = self.found_count + self.absent_count
         if self.found_count:
             reached = answered >= self.required

@@ -72,11 +72,6 @@ class Read:
     """One read in flight. The caller starts it, and awaits ``result``."""
 
     # Few reads change these, and every assignment in the constructor would slow down all reads.
-    #: How many of the responding replicas are behind or on probation (rule 7).
-    _caveat_count = 0
-    #: The responding replicas that are on probation (rule 8).
-    _nodes_on_probation: tuple[NodeId, ...] = ()
-    _has_confirmation_wait_expired = False
     #: The returned records that differ from the first.
     _other_records: tuple[Record, ...] = ()
 
@@ -93,12 +88,10 @@ class Read:
         self._context = context
         self._document_id = document_id
         self._targets = targets
-        #: The number of replicas among the targets. The replication factor may rise during a read.
-        self._copies = context.copies
-        self._tally = ReadTally(required, context.copies, len(targets))
+        # The tally keeps the replication factor, which may rise during a read.
+        self._tally = ReadTally(required, context.copies, len(targets), seen)
         self._deadline_s = deadline_s
         self._span = CURRENT_SPAN.get()
-        self._merged_record: Record | None = None
         #: The first record that any replica returned. Later requests carry its header, so that a
         #: replica with an equal record need not send it back.
         self._first_record: Record | None = None
@@ -107,8 +100,6 @@ class Read:
         self._replica_records: list[tuple[NodeId, Record | None]] = []
         #: The memory of the large records that the replicas have returned.
         self._record_memory: tuple[MemoryReservation, ...] = ()
-        self._replica_response_count = 0
-        self._seen_by_client = seen
         #: The records that fallback nodes returned. They count toward the read quorum, but fallback
         #: nodes get no read repair.
         self._fallback_records: list[Record] = []
@@ -164,12 +155,12 @@ class Read:
         if self._queried_count < len(self._targets):
             self._context.counts.hedged_reads += 1
             self._query_next_replica()
-        elif self._has_only_absent_responses:
+        elif self._tally.has_only_absent_responses:
             self._tally.straggler_wait_expired = True
             self._query_repair_or_finish()
             return
-        elif self._awaits_confirmation():
-            self._has_confirmation_wait_expired = True
+        elif self._tally.awaits_confirmation():
+            self._tally.confirmation_wait_expired = True
             self._query_repair_or_finish()
             return
         self._start_timer()
@@ -182,7 +173,8 @@ class Read:
         if self._record_being_repaired is not None or self.result.done():
             self._repair_after_last_response()
             return
-        verdict = self._quorum_state()
+        tally = self._tally
+        verdict = tally.verdict
         if verdict is QuorumState.PENDING:
             wanted = self._desired_requests_in_flight()
             while self._requests_in_flight < wanted and self._queried_count < len(self._targets):
@@ -190,66 +182,25 @@ class Read:
             self._start_timer()
             return
         self._stop_timer()
-        if verdict is not QuorumState.REACHED:
+        if verdict is QuorumState.LOST or self._may_have_missed_peers():
             self._fail()
-        elif self._merged_record is None or self._is_record_on_quorum(self._merged_record):
-            self._succeed(self._merged_record)
+        elif tally.record is None or self._is_record_on_quorum(tally.record):
+            self._succeed(tally.record)
         else:
-            self._record_being_repaired = self._merged_record
-            self._repair_stale_replicas(self._merged_record, self._deadline_s, awaited=1)
+            self._record_being_repaired = tally.record
+            self._repair_stale_replicas(tally.record, self._deadline_s, awaited=1)
             # If only fallback nodes are stale, no repair starts, so no response would call this.
-            self._finish_if_repaired(self._merged_record)
+            self._finish_if_repaired(tally.record)
         self._repair_after_last_response()
 
-    def _quorum_state(self) -> QuorumState:
-        """Return the state of the read quorum, which rules 5, 7 and 8 make harder to reach."""
-        verdict = self._tally.verdict
-        if verdict is not QuorumState.REACHED or self._replica_response_count >= self._copies:
-            return verdict
-        more = self._requests_in_flight or self._queried_count < len(self._targets)
-        if self._is_older_than_client_has_seen() or (
-            self._nodes_on_probation and self._depends_on_probation()
-        ):
-            return QuorumState.PENDING if more else QuorumState.LOST
-        if self._replica_response_count > self._caveat_count or not self._is_unconfirmed():
-            return verdict
-        if more and self._awaits_confirmation():
-            return QuorumState.PENDING
-        return (
-            QuorumState.LOST if self._context.replica.states.pauses.is_reconnecting() else verdict
-        )
-
-    def _depends_on_probation(self) -> bool:
-        """Whether the read lacks its quorum without the replicas on probation (rule 8)."""
+    def _may_have_missed_peers(self) -> bool:
+        """Whether the result is unconfirmed only because this node is reconnecting (rule 7)."""
         tally = self._tally
-        required = tally.required if tally.found_count else tally.absent_responses_required
-        counted = tally.found_count + tally.absent_count - len(self._nodes_on_probation)
-        return counted < required and required > 1
-
-    def _is_unconfirmed(self) -> bool:
-        """Whether the result is a document, and no up-to-date replica has responded (rule 7)."""
-        record = self._merged_record
-        is_document = record is not None and record.tombstone is None
-        return is_document and self._replica_response_count == self._caveat_count
-
-    def _awaits_confirmation(self) -> bool:
-        """Whether the read still waits for a peer of a replica that is behind (rule 7)."""
         return (
-            self._caveat_count > 0
-            and self._is_unconfirmed()
-            and not self._has_confirmation_wait_expired
+            tally.replica_count < tally.copies
+            and tally.is_unconfirmed()
+            and self._context.replica.states.pauses.is_reconnecting()
         )
-
-    def _is_older_than_client_has_seen(self) -> bool:
-        """Whether the client has seen a newer state than the replicas have returned so far."""
-        return self._seen_by_client is not None and not self._seen_by_client.is_satisfied_by(
-            self._merged_record
-        )
-
-    @property
-    def _has_only_absent_responses(self) -> bool:
-        """Whether a replica has reported the document absent, and no node has returned it."""
-        return self._tally.absent_count > 0 and not self._tally.found_count
 
     def _stop_timer(self) -> None:
         if self._hedge_timer_handle:
@@ -260,7 +211,7 @@ class Read:
         tally = self._tally
         responses = tally.found_count + tally.absent_count
         memory = max(self._record_memory, key=_size_of) if self._record_memory else None
-        self.result.set_result(ReadResult(record, responses, tally.required, self._copies, memory))
+        self.result.set_result(ReadResult(record, responses, tally.required, tally.copies, memory))
 
     # Read repair --------------------------------------------------------------------------------
 
@@ -348,7 +299,7 @@ class Read:
         """
         tally = self._tally
         responses = tally.found_count + tally.absent_count
-        if responses and (not tally.found_count or self._is_older_than_client_has_seen()):
+        if responses and (not tally.found_count or tally.is_older_than_client_has_seen()):
             return len(self._targets)
         return tally.required - responses if responses < tally.required else 1
 
@@ -393,13 +344,7 @@ class Read:
             self._record_memory = (memory,)
         self._add_response(target, *(held or (None, None)))
         if caveat:
-            self._add_caveat(target.node, caveat)
-
-    def _add_caveat(self, node: NodeId, caveat: FetchCaveat) -> None:
-        """Record why the read may not rely on the response that a replica has just sent."""
-        self._caveat_count += 1
-        if caveat == FetchCaveat.ON_PROBATION:
-            self._nodes_on_probation += (node,)
+            self._tally.add_caveat(target.node, is_on_probation=caveat == FetchCaveat.ON_PROBATION)
 
     def _on_fetch_response(
         self, target: ReplicaTarget, sent_s: float, outcome: FetchResponse | RpcFailure
@@ -414,7 +359,7 @@ class Read:
             self._query_repair_or_finish()
             return
         result, encoded, caveat = outcome.result, outcome.record, outcome.caveat
-        earlier_responses = self._replica_response_count
+        earlier_responses = self._tally.replica_count
         if result is FetchResult.SAME:
             self._add_response(target, self._first_record, None)
         elif result is FetchResult.ABSENT:
@@ -423,8 +368,8 @@ class Read:
             self._add_encoded_record(target, encoded)
         else:
             self._tally.fail()
-        if caveat and self._replica_response_count > earlier_responses:
-            self._add_caveat(target.node, caveat)
+        if caveat and self._tally.replica_count > earlier_responses:
+            self._tally.add_caveat(target.node, is_on_probation=caveat == FetchCaveat.ON_PROBATION)
         self._query_repair_or_finish()
 
     def _add_encoded_record(self, target: ReplicaTarget, encoded: bytes) -> None:
@@ -451,7 +396,7 @@ class Read:
         """Count a replica's response, and merge its record (None if absent) into the result."""
         if target.hint_for is None:
             self._replica_records.append((target.node, record))
-            self._replica_response_count += 1
+            self._tally.replica_count += 1
         elif record is not None:
             self._fallback_records.append(record)
         if record is None:
@@ -462,11 +407,11 @@ class Read:
                 record, self._record_being_repaired
             )
         if self._first_record is None:
-            self._merged_record = self._first_record = record
+            self._tally.record = self._first_record = record
             self._first_record_header = header_of(encoded) if encoded is not None else None
         elif record is not self._first_record:
             self._other_records += (record,)
-            self._merged_record = self._merge(self._first_record, *self._other_records)
+            self._tally.record = self._merge(self._first_record, *self._other_records)
         self._tally.add_found()
 
     def _start_timer(self) -> None:
@@ -481,9 +426,9 @@ class Read:
             last_queried = self._targets[self._queried_count - 1].node
             hedge_s = context.clock.monotonic_s() + context.latencies.hedge_delay_s(last_queried)
             until_s = min(until_s, hedge_s)
-        elif self._has_only_absent_responses and not self._tally.straggler_wait_expired:
+        elif self._tally.has_only_absent_responses and not self._tally.straggler_wait_expired:
             until_s = context.straggler_deadline_s(self._deadline_s)
-        elif self._awaits_confirmation():
+        elif self._tally.awaits_confirmation():
             until_s = attempt_deadline_s(context.clock.monotonic_s(), self._deadline_s)
         if until_s < inf:
             self.deadline_s = until_s
@@ -491,29 +436,28 @@ class Read:
 
     def _fail(self) -> None:
         tally = self._tally
-        responses = tally.found_count + tally.absent_count - len(self._nodes_on_probation)
-        required = tally.required if tally.found_count else tally.absent_responses_required
-        if self._is_older_than_client_has_seen():
-            required = self._copies
+        responses, required = tally.reliable_count, tally.needed_count
+        if tally.is_older_than_client_has_seen():
+            required = tally.copies
             replicas = format_count(responses, "replica")
             detail = f"{replicas} responded, but none is as new as the session"
-        elif tally.verdict is QuorumState.REACHED and not self._depends_on_probation():
+        elif tally.verdict is QuorumState.REACHED:
             detail = "this node was paused, and has not reconnected to the other replicas: retry"
         elif tally.found_count:
             detail = f"{responses} of {format_count(required, 'required replica')} responded"
         else:
             replicas = format_count(required, "replica")
             detail = f"'not found' needs {replicas} to confirm it, but got {responses}"
-        if self._nodes_on_probation:
-            detail += f"; {describe_probation(self._nodes_on_probation)}"
+        if tally.nodes_on_probation:
+            detail += f"; {describe_probation(tally.nodes_on_probation)}"
         kind = ReadTimeout if self._has_request_timed_out else Unavailable
         self.result.set_exception(kind(detail, acked=responses, required=required))
 
     def _repair_after_last_response(self) -> None:
         """Repair the stale replicas in the background, once no more responses are expected."""
-        if self._merged_record is not None and not self._requests_in_flight:
+        if self._tally.record is not None and not self._requests_in_flight:
             deadline_s = self._context.clock.monotonic_s() + _BACKGROUND_REPAIR_TIMEOUT_S
-            self._repair_stale_replicas(self._merged_record, deadline_s, awaited=0)
+            self._repair_stale_replicas(self._tally.record, deadline_s, awaited=0)
 
     def _merge(self, *records: Record) -> Record:
         return merge_responses(records, self._context.clock_guard.now_ms())

@@ -4,7 +4,7 @@ from functools import partial
 from math import inf
 
 from kvnode.coordinator import read
-from kvnode.coordinator.read import Read
+from kvnode.coordinator.quorum import ReadTally
 from kvnode.replica import pauses
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.pauses import PauseDetector
@@ -109,8 +109,8 @@ def late_peers_do_not_restart_the_repairs(patch):
     patch.setattr(catchup, "RECONNECT_WINDOW_S", 0.0)
 
 
-@instead(Read, "_add_caveat", _SERVED, _CONFIRMED)
-def caveats_ignored(self, node, caveat):
+@instead(ReadTally, "add_caveat", _SERVED, _CONFIRMED)
+def caveats_ignored(self, node, *, is_on_probation):
     """A coordinator relies on a replica that reports that it is behind."""
 
 
@@ -134,7 +134,7 @@ def right_to_answer_alone_never_withdrawn(self, partition):
     return True
 
 
-@instead(Read, "_depends_on_probation", _SERVED, _QUORUM)
+@instead(ReadTally, "depends_on_probation", _SERVED, _QUORUM)
 def probation_counts_toward_read_quorums(self):
     """A rebuilt replica and the stale replica that it was rebuilt from form a read quorum."""
     return False

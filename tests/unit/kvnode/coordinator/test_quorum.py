@@ -1,9 +1,13 @@
 """Quorum counting matches a reference implementation."""
 
+from itertools import product
+
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvnode.coordinator.quorum import QuorumState, ReadTally, WriteTally
+from kvnode.model.record import Create, Record, Tombstone, VersionSeenByClient, merge_responses
 from kvnode.topology.ids import NodeId
 
 NODES = [NodeId(f"n{i}") for i in range(4)]
@@ -96,3 +100,66 @@ def test_read_response_counting_matches_a_reference_implementation(
             read_verdict(required, copies, queryable_count, replies[:count], straggler_wait_expired)
         )
         assert tally.verdict is first_decision(references)
+
+
+LIVE = Record(Create(b"x", 5, 0, b"c" * 32, b"f" * 16))
+RECORDS = {"live": LIVE, "deleted": Record(LIVE.create, Tombstone(7, 10**12)), "absent": None}
+#: A response's record, and who has sent it: a replica in some state, or a fallback node.
+RESPONSES = [
+    *product(RECORDS, ["current", "behind", "on probation"]),
+    *product(["live", "deleted"], ["fallback"]),
+    ("unknown", "failed"),
+]
+
+
+def reliable_read_verdict(required, copies, queryable_count, responses, has_seen, has_waited):
+    """Reference implementation of rule 5, which recounts all responses."""
+    replies = ["found" if RECORDS.get(record) else record for record, _ in responses]
+    verdict = read_verdict(required, copies, queryable_count, replies, has_waited)
+    senders = [sender for _, sender in responses if sender != "failed"]
+    if verdict is not QuorumState.REACHED or len(senders) - senders.count("fallback") >= copies:
+        return verdict
+    has_more = len(responses) < queryable_count
+    needed = required if "found" in replies else max(required, copies // 2 + 1)
+    is_too_old = has_seen and "found" not in replies
+    if is_too_old or (needed > 1 and len(senders) - senders.count("on probation") < needed):
+        return QuorumState.PENDING if has_more else QuorumState.LOST
+    is_live = "found" in replies and all(record != "deleted" for record, _ in responses)
+    is_unconfirmed = "current" not in senders and {"behind", "on probation"} & {*senders}
+    must_wait = is_live and is_unconfirmed and has_more and not has_waited
+    return QuorumState.PENDING if must_wait else verdict
+
+
+def add_response(tally, node, name, sender):
+    """Feed a tally as ``kvnode.coordinator.read`` does."""
+    if sender == "failed":
+        tally.fail()
+        return
+    tally.replica_count += sender != "fallback"
+    if (record := RECORDS[name]) is None:
+        tally.add_absent()
+    else:
+        tally.record = merge_responses([tally.record or record, record], 0)
+        tally.add_found()
+    if sender in ("behind", "on probation"):
+        tally.add_caveat(node, is_on_probation=sender == "on probation")
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+@pytest.mark.parametrize("has_seen", [False, True])
+@pytest.mark.parametrize(("required", "copies"), [(1, 1), (1, 2), (1, 3), (2, 3), (3, 3), (2, 5)])
+def test_read_relies_only_on_responses_that_rule_5_allows(required, copies, has_seen, has_waited):
+    """Every sequence of three responses, with and without a fourth node left to query."""
+    seen = VersionSeenByClient(5, b"ccc") if has_seen else None
+    for responses, queryable_count in product(product(RESPONSES, repeat=3), (3, 4)):
+        tally = ReadTally(required, copies, queryable_count, seen)
+        tally.straggler_wait_expired = tally.confirmation_wait_expired = has_waited
+        for count, response in enumerate(responses, start=1):
+            add_response(tally, NODES[count], *response)
+            so_far = responses[:count]
+            expected = reliable_read_verdict(
+                required, copies, queryable_count, so_far, has_seen, has_waited
+            )
+            assert tally.verdict is expected, (so_far, queryable_count)
+            if expected is not QuorumState.PENDING:
+                break

@@ -51,11 +51,11 @@ from tests.simulation.read_errors import ReadErrors
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.secret_workload import SecretWorkload, StalledTakes, lose_all_disks
-from tests.simulation.sickness import DeleteWitnesses, HedgingTakers, Sickness
+from tests.simulation.sickness import DeleteWitnesses, HedgingTakers, Sickness, Witnesses
 from tests.simulation.strikes import OldDisks, Strikes, Words
 from tests.simulation.subject_readers import SubjectReaders
 from tests.simulation.support.rebalancing import begin, changed
-from tests.simulation.swarm import draw_settings, features_of, needs_antientropy
+from tests.simulation.swarm import OTHER_FAULTS, draw_settings, features_of, needs_antientropy
 
 #: Nodes that were away, or whose disk was struck, are rebuilt by then.
 _REBUILT_S = 60.0
@@ -65,6 +65,7 @@ _READY_S = 3.0
 _FAULTS_S = (7.0, 12.0)
 _SLOW_FEATURES, _SLOW_S = {"disks", "layouts", "copies"}, 6.0
 _LONG_S = 20.0
+_SICKNESS_ALONE_S = 7.0
 #: A change of owners has four phases of over 6 s each. Clients and faults must meet the last too.
 _PHASED_FEATURES, _PHASES_S = {"layouts", "copies"}, 26.0
 _SLOW_LINK_S = (0.001, 0.08)
@@ -103,6 +104,8 @@ def random_history(kind, seed, plan=None, **shares):
             await _live(cluster, clients, faults, faults_s / rounds)
             await _converge(cluster)
             await works(cluster)
+        if "sickness" in features and features & OTHER_FAULTS:
+            await _live_with_sickness_alone(cluster, clients, faults)
         await _use_everything(cluster, clients)
         if "full_disks" in features:
             await probe_full_disks(cluster, plan)
@@ -184,6 +187,18 @@ async def _live(cluster, clients, faults, for_s):
     await cluster.calm()
     for trouble in (*faults, *clients):
         await trouble.end()
+
+
+async def _live_with_sickness_alone(cluster, clients, faults):
+    """Run a round in which I110 and I111 apply, on the cluster that the other faults have left."""
+    cluster.note("sickness is the only fault from now on")
+    witnesses = [client for client in clients if isinstance(client, Witnesses)]
+    for witness in witnesses:
+        witness.judges = True
+    sickness = [fault for fault in faults if isinstance(fault, Sickness)]
+    await _live(cluster, witnesses, sickness, _SICKNESS_ALONE_S)
+    await _converge(cluster)
+    await works(cluster)
 
 
 async def _converge(cluster):

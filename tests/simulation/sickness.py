@@ -6,11 +6,11 @@ Rules
 -----
 I110 No read returns a document after its delete or take has been acknowledged, at any level and
      through any machine of a region that the delete has covered.
-I111 If callers race for a secret, one of them gets it. Their attempts may overlap and time out, as
-     long as they repeat them. Without repeats, they must use healthy nodes.
+I111 If callers race for a secret before its expiry, one of them gets it. Their attempts may overlap
+     and time out, as long as they repeat them. Without repeats, they must use healthy members.
 
-Both rules apply only if sickness is the history's only fault. Otherwise the other checks judge
-these requests alone.
+Both rules apply only while sickness is the only fault. A history with other faults therefore gets
+one more round without them. Until then, only the other checks judge these requests.
 """
 
 import asyncio
@@ -45,6 +45,7 @@ _REPEATED_FOR_S = 12.0
 _TTL_S = 1000
 _CALLS_AT_ONCE = 2
 _PAUSED = ProcessState.PAUSED
+JUDGED_READS, JUDGED_RACES = "history in which I110 was judged", "history in which I111 was judged"
 
 
 class Sickness(Nemesis):
@@ -116,13 +117,14 @@ def heal_disk(machine):
     machine.disk.stuck, machine.space.is_low_on_space = "", False
 
 
-class _Witnesses(Trouble):
+class Witnesses(Trouble):
     """Clients whose calls run side by side, so that one slow call does not idle them."""
 
     def __init__(self, cluster):
         super().__init__(cluster)
         self._numbers = count()
-        self._judges = not cluster.features & OTHER_FAULTS
+        #: Whether sickness is the only fault, so that the rules apply.
+        self.judges = not cluster.features & OTHER_FAULTS
 
     async def run(self):
         await asyncio.gather(*(self._client() for _ in range(_CALLS_AT_ONCE)))
@@ -136,7 +138,7 @@ class _Witnesses(Trouble):
         return self._chance.choice(self._cluster.entrances)
 
 
-class DeleteWitnesses(_Witnesses):
+class DeleteWitnesses(Witnesses):
     """Clients that end a document, and then look for it through every machine (I110)."""
 
     stream = "delete witnesses"
@@ -182,7 +184,11 @@ class DeleteWitnesses(_Witnesses):
     async def _look(self, read, via, ending, document_id):
         cluster = self._cluster
         number = len(cluster.history)
-        if await _result_of(read(via)) is None or not self._judges:
+        found = await _result_of(read(via))
+        if not self.judges:
+            return
+        cluster.met[JUDGED_READS] = 1
+        if found is None:
             return
         op = cluster.history[number]
         # A link that has just resumed has yet to deliver what was queued behind the stall.
@@ -193,7 +199,7 @@ class DeleteWitnesses(_Witnesses):
             cluster.watch.violations.append(Violation("I110", what, document_id))
 
 
-class HedgingTakers(_Witnesses):
+class HedgingTakers(Witnesses):
     """Callers that race for a new secret, each with several overlapping attempts (I111)."""
 
     stream = "hedging takers"
@@ -208,12 +214,21 @@ class HedgingTakers(_Witnesses):
         take = self._hedge_and_repeat if repeats else self._take_once
         has_winner = any(await asyncio.gather(*(take(secret, via) for via in vias)))
         is_owed = repeats or self._were_healthy(vias, started_s)
-        if self._judges and ttl_s == _TTL_S and is_owed and not has_winner:
+        if not self.judges or not is_owed or self._may_have_expired(secret):
+            return
+        cluster.met[JUDGED_RACES] = 1
+        if not has_winner:
             violation = Violation.of("I111", "no caller got the secret", secret.operations[-1])
             cluster.watch.violations.append(violation)
 
+    def _may_have_expired(self, secret):
+        clocks = (machine.clock for machine in self._cluster.machines.values())
+        return max(clock.wall_ms() for clock in clocks) >= secret.created.expires_at_ms
+
     def _were_healthy(self, vias, since_s):
-        """Whether at most one node has been sick recently, and none of these machines."""
+        """Whether these machines are healthy members, and at most one node was sick recently."""
+        if not {*vias} <= {DOCS, *self._cluster.rings.nodes}:
+            return False
         since_s -= RETRANSMITTED_WITHIN_S + TAKE_TIMEOUT_MAX_S
         sick = {name for name, _, until_s in self._cluster.sick_nodes if until_s >= since_s}
         # A document service may leave the take to the sick node.
@@ -243,7 +258,7 @@ class HedgingTakers(_Witnesses):
         )
         has_won = any(await asyncio.gather(*attempts))
         while not (has_won or any(isinstance(error, DocumentDeleted) for error in errors)):
-            if cluster.now_s() > until_s or (self._stopped and not self._judges):
+            if cluster.now_s() > until_s or (self._stopped and not self.judges):
                 break
             has_won = await attempt(self._via(), 0.1)
         return has_won

@@ -33,6 +33,7 @@ from tests.simulation.following.faults import COUNTED_IN_FOLLOWING
 from tests.simulation.key_faults import COUNTED_KEY_FAULTS
 from tests.simulation.key_operators import COUNTED_IN_PASSES
 from tests.simulation.lookups import FOUND_ELSEWHERE
+from tests.simulation.sickness import JUDGED_RACES, JUDGED_READS
 
 _ERRORS = (
     NoAnswer,
@@ -95,15 +96,9 @@ _COUNTED_BY_FEATURE = {
     **COUNTED_IN_PASSES,
     "full_disks": ("full disk: short of keys", "full disk: document removed"),
     "subject_reads": ("subject read completely", "subject read incompletely"),
-    "sickness": tuple(
-        f"sick node: {how}"
-        for how in (
-            "has a slow disk",
-            "has a hung disk",
-            "has a full disk",
-            "loses packets",
-            "stalls",
-        )
+    "sickness": (
+        *(f"sick node: has a {how} disk" for how in ("slow", "hung", "full")),
+        *("sick node: loses packets", "sick node: stalls", JUDGED_READS, JUDGED_RACES),
     ),
     "clocks": ("long clock fault",),
     "broken_link": ("one link broken",),

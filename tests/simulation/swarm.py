@@ -139,7 +139,7 @@ _EXCLUDED["sickness"] = {"programs", "finalizing"}
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
 PRESETS = {
-    "all": {"lookups": 0.12, "following": 0.12, "aging": 0.3, "sickness": 0.2},
+    "all": {"lookups": 0.12, "following": 0.12, "aging": 0.3, "sickness": 0.3},
     "histories": _ONLY_TRANSIENT | {"documents": 1, "programs": 0.25, "hints_alone": 0.2},
     "lifetimes": _ONLY_TRANSIENT
     | _NO_SPECIAL

@@ -18,6 +18,7 @@ from tests.simulation.histories import (
     random_history,
 )
 from tests.simulation.run import each_seed
+from tests.simulation.sickness import JUDGED_RACES, JUDGED_READS
 from tests.simulation.sometimes import (
     met_in_changes,
     met_in_history,
@@ -26,7 +27,7 @@ from tests.simulation.sometimes import (
     met_with_tokens,
     met_with_words,
 )
-from tests.simulation.swarm import PRESETS
+from tests.simulation.swarm import PRESETS, SHARES
 from tests.support.project import ROOT
 
 _PRINT_DIGEST = (
@@ -41,6 +42,12 @@ _PRINT_DIGEST = (
 def test_invariants_hold_under_random_faults(kind, seed):
     # Presets with the same seed would share most of their features.
     random_history(kind, seed + 1000 * list(PRESETS).index(kind))
+
+
+def test_history_with_other_faults_judges_the_rules_for_sick_nodes_too():
+    only = dict.fromkeys(SHARES, 0) | {"sickness": 1, "transient": 1}
+    met = random_history("all", 1, **only).met
+    assert met[JUDGED_READS] == met[JUDGED_RACES] == 1
 
 
 #: A change of timing gives each seed another history, so a search goes on to further seeds.

@@ -19,6 +19,11 @@ def test_default_kind_has_every_feature_and_every_pair_of_the_main_ones():
         assert any(features >= set(pair) for features in drawn), pair
 
 
+def test_quarter_of_the_default_histories_have_a_sick_node():
+    """Only these judge I110 and I111."""
+    assert sum("sickness" in features_of("all", seed) for seed in range(1000)) >= 250
+
+
 @pytest.mark.parametrize("kind", PRESETS)
 def test_preset_always_has_its_features(kind):
     wanted = {name for name, share in PRESETS[kind].items() if share == 1}

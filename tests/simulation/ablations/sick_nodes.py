@@ -40,6 +40,11 @@ def replica_only_pretends_to_step_aside(self):
     """A replica with a slow disk serves what a delete has left in its next commit."""
 
 
+@instead(PartitionStates, "step_aside", "I110: ", played("all", sickness=1, documents=1))
+def replica_pretends_to_step_aside_after_other_faults(self):
+    """The same, in histories whose other faults leave I110 only their last round."""
+
+
 @instead(
     Replica,
     "_note_rejected",

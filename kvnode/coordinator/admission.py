@@ -19,7 +19,8 @@ before the clock is used; every request that may have waited repeats that check.
 counts as low from the next disk check on.
 
 Native reads bypass this table. They need the replica's right to answer alone, which a wrong clock
-and a returning region both withdraw.
+and a returning region both withdraw. An erasure needs a majority, which only its own search can
+show (``kvnode.services.removal.erasure_coordinator``, rule 12).
 """
 
 from collections.abc import Callable

@@ -1,15 +1,18 @@
-"""Ablations of the safeguards that keep the API from storing a document that no erasure finds."""
+"""Ablations for the API's subjects: an erasure finds all their documents, and takes effect."""
 
 import asyncio
+from functools import partial
 
 from docservice.http.wire import inputs
 from docservice.operations.subjects import SubjectService
 from kvnode import key_rules
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from tests.http.subjects import HASHER, create, put
 from tests.simulation.ablations import collect_tests, instead
 from tests.support.http import serving
 
 tests = collect_tests("tests/http/test_subjects.py")
+majority = collect_tests("tests/simulation/test_erasure_majority.py")
 
 
 def served(test, *arguments):
@@ -42,3 +45,25 @@ def json_create_ignores_the_subject_header(_):
 @instead(SubjectService, "hashes_to_store", "201", _KEY_ID)
 def hashes_of_another_key_are_accepted(self, original, subjects, exported_hashes, _):
     return original(self, subjects, exported_hashes, HASHER.key_id)
+
+
+@instead(
+    ErasureCoordinator,
+    "_is_majority",
+    "DID NOT RAISE",
+    partial(majority.test_cut_off_node_rejects_an_erasure_and_stores_nothing, 0, 0.0),
+)
+def cut_off_node_erases_alone(self, outcomes):
+    """A node accepts an application's erasure that no quorum read will see."""
+    return True
+
+
+@instead(
+    ErasureCoordinator,
+    "send_order",
+    "DID NOT RAISE",
+    partial(majority.test_erasure_whose_order_misses_the_majority_has_an_unknown_outcome, 0),
+)
+async def search_alone_proves_a_majority(self, original, *arguments, **options):
+    """An erasure is accepted although its node was cut off after the search."""
+    return await original(self, *arguments, **options | {"needs_majority": False})

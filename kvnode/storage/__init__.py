@@ -10,6 +10,8 @@
     strays.py      the files that are named like LevelDB's, but that it does not know
     mounts.py      whether the file system keeps the keys that erasure has overwritten
     database.py    creates and opens databases
+    opening.py     a node's start: recovery, and what follows a disk error
+    directory.py   carries that out on LevelDB's files
     read_errors.py when a failed read counts as corruption
     recovery/      handles corrupt files, and writes torn by a power cut
     identity.py    a database's cluster, node and start count

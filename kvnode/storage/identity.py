@@ -55,6 +55,10 @@ class DatabaseIdentity(msgspec.Struct, frozen=True, array_like=True):
             initial_placement=settings.initial_placement,
         )
 
+    @property
+    def has_served_format(self) -> bool:
+        return self.format_version >= OLDEST_SERVED_FORMAT
+
     def encode(self) -> bytes:
         suffix = _GROUPED_PLACEMENT_SUFFIX if self.initial_placement == "grouped" else ""
         fields = [self.cluster_id + suffix, self.node, self.partitions, self.incarnation]
@@ -154,7 +158,7 @@ def begin_incarnation(
     """
     stored = decode_identity(engine.get_including_uncommitted(IDENTITY_KEY))
     stored.require_same_node_and_cluster(expected)
-    if stored.format_version < OLDEST_SERVED_FORMAT:
+    if not stored.has_served_format:
         raise CannotStart(describe_unserved_format("the database", stored.format_version))
     numbers = [stored.incarnation]
 

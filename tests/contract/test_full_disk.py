@@ -4,11 +4,9 @@ import asyncio
 import resource
 from contextlib import closing, contextmanager
 from random import Random
-from unittest.mock import Mock
 
 import pytest
 
-from kvnode.__main__ import _open_storage_engine
 from kvnode.errors import CannotStart
 from kvnode.native import leveldb
 from kvnode.state.cluster_state import Incarnation, Incarnations
@@ -19,10 +17,10 @@ from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.ids import NodeId
-from kvnode.topology.settings import StorageSettings
 from scripts.stage.search import find_in_database
 from tests.contract.databases import NOW_MS, OWN
 from tests.native.building import needs_core
+from tests.support.databases import database_in
 from tests.support.mounts import fill, small_disk
 from tests.support.torn import files_of, rows_in, write
 
@@ -193,9 +191,8 @@ async def crashed(tmp_path):
 
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("is_damaged", [False, True])
-async def test_startup_on_a_full_disk_frees_the_ballast_file(disk, monkeypatch, is_damaged):
+async def test_startup_on_a_full_disk_frees_the_ballast_file(disk, is_damaged):
     """Startup needs space to turn the log into a table, and to replace a corrupt database."""
-    monkeypatch.setattr("kvnode.__main__.record_fatal_signals", lambda _: None)
     directory = disk / "a1"
     create_database(directory, {IDENTITY_KEY: OWN.encode()})
     writer = Writer(directory, disk / "none")
@@ -206,7 +203,7 @@ async def test_startup_on_a_full_disk_frees_the_ballast_file(disk, monkeypatch, 
     guard = DiskGuard(directory, ballast_bytes=4 * MIB, low_bytes=0)
     guard.refresh_free_space()
     fill(disk / "others")
-    writer.engine = _open_storage_engine(directory, OWN, StorageSettings(), guard, Mock())
+    writer.engine = database_in(directory, OWN, disk=guard).open_engine()
     assert not writer.engine.out_of_space
     if is_damaged:
         assert writer.engine.get(REPLACED_DATABASE_MARKER_KEY)

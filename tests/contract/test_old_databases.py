@@ -5,14 +5,11 @@ import errno
 import os
 import shutil
 from contextlib import closing
-from types import SimpleNamespace
-from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.audit.search import audit
-from kvnode.__main__ import _open_storage_engine
 from kvnode.config.template import render_cluster_file
 from kvnode.config.writing import create_secret
 from kvnode.errors import CannotStart, NodeKeyMissing
@@ -30,6 +27,7 @@ from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 from kvnode.topology.formats import SEALING_FORMAT, WRAPPING_FORMAT
 from kvnode.topology.settings import ClusterSettings, NodeSettings, ReplicationSettings
 from tests.contract.databases import NOW_MS, OWN, build, opened_rows, put_sealed
+from tests.support.databases import database_in
 from tests.support.torn import files_of, put_files, write
 
 #: Rows that are taken over as they are.
@@ -163,11 +161,9 @@ def test_database_whose_key_files_are_from_another_moment_is_recovered(tmp_path,
     put_files(directory, tables | {name: keys[name] for name in KEY_FILE_NAMES})
 
     async def start():
-        log = SimpleNamespace(error=lambda *_, **__: None)
-        await _open_storage_engine(directory, OWN, SETTINGS.storage, None, log).close()
+        await database_in(directory, OWN).open_engine().close()
 
-    with patch("kvnode.__main__.record_fatal_signals"):
-        asyncio.run(start())
+    asyncio.run(start())
     assert opened_rows(directory, BEFORE) == {}
     recover_old_databases(directory, SETTINGS, A1)
     assert opened_rows(directory, BEFORE) == {BEFORE: b"vote"}

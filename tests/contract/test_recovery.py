@@ -8,14 +8,12 @@ from collections.abc import Callable
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.__main__ import _open_storage_engine, _start_node
 from kvnode.errors import CannotStart, CorruptBlock, Damage, DatabaseUnreadable, ReadFailed
 from kvnode.native import leveldb
 from kvnode.storage import database, read_errors
@@ -43,8 +41,8 @@ from kvnode.storage.recovery.mapped import (
 )
 from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
 from kvnode.storage.recovery.unreadable import open_when_readable
-from kvnode.topology.settings import StorageSettings
 from tests.contract.databases import NOW_MS, OWN, build
+from tests.support.databases import database_in
 from tests.support.owners import virtually
 from tests.support.torn import files_of, found_at_start, memory_directory, rows_in
 
@@ -334,12 +332,9 @@ async def test_database_is_replaced_at_the_next_start_after_compaction_finds_cor
 
 def test_startup_reports_corruption_even_if_the_corruption_marker_file_cannot_be_written(tmp_path):
     """The disk may be full or gone. That file error must not be mistaken for a port error."""
-
-    async def start():
+    database = database_in(tmp_path / "gone", OWN)
+    with pytest.raises(CannotStart, match=r"a row is damaged.*No such file"), database.loading():
         raise CorruptBlock("a row is damaged")
-
-    with pytest.raises(CannotStart, match=r"a row is damaged.*No such file"):
-        asyncio.run(_start_node(SimpleNamespace(start=start), tmp_path / "gone", Mock()))
 
 
 # Unreadable tables: the next start recognises a crash by SIGBUS
@@ -422,11 +417,8 @@ def unreadable_file(path):
     kept.replace(path)
 
 
-def start(directory, bad_pages=frozenset()):
-    with patch("kvnode.__main__.record_fatal_signals"):
-        return _open_storage_engine(
-            directory, OWN, StorageSettings(), Mock(), Mock(), bad_pages=bad_pages
-        )
+def start(directory):
+    return database_in(directory, OWN).open_engine()
 
 
 @pytest.mark.parametrize("pattern", ["CURRENT", "MANIFEST-*", "*.ldb", "FAULT"])
@@ -443,15 +435,6 @@ async def test_start_that_cannot_read_a_file_changes_nothing(tmp_path, pattern):
     await engine.close()
 
 
-def test_start_that_meets_a_read_error_in_a_row_keeps_the_database(tmp_path):
-    async def fail():
-        raise ReadFailed("no path")
-
-    with pytest.raises(DatabaseUnreadable, match="no path"):
-        asyncio.run(_start_node(SimpleNamespace(start=fail), tmp_path, Mock()))
-    assert not (tmp_path / replacement.CORRUPTION_MARKER_NAME).exists()
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("is_lasting", [False, True])
 @virtually
@@ -462,7 +445,7 @@ async def test_start_waits_for_a_table_and_replaces_the_database_only_for_a_bad_
     request_table_check(directory)
 
     def check(_):
-        with patch("kvnode.__main__.LevelDBEngine"):
+        with patch("kvnode.storage.directory.LevelDBEngine"):
             start(directory)
 
     with unreadable_file(next(directory.glob("*.ldb"))):

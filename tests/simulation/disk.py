@@ -1,6 +1,7 @@
 """The disk of a simulated machine: what it keeps when processes die, and its free space."""
 
 import errno
+from contextlib import nullcontext
 from itertools import islice
 
 from kvnode.storage.identity import decode_replaced_database_marker
@@ -31,6 +32,8 @@ class SimDisk(MemoryDisk):
         self.stored_changes = None
         #: Whether a fault has brought back an old copy of a key file.
         self.has_old_key_files = False
+        #: The marker for the database's replacement, once a node has found it corrupt.
+        self.corruption = None
         self._set_aside_key_files = []
         self.key_files.on_overwrite = self._check_page
 
@@ -51,6 +54,11 @@ class SimDisk(MemoryDisk):
     def replace(self, values):
         super().replace(values)
         self.has_old_key_files, self._set_aside_key_files = isinstance(values, DiskImage), []
+        self.corruption = None
+
+    def starting(self):
+        """Return the context in which a node opens the database."""
+        return nullcontext()
 
     def set_aside(self, values, key_files):
         """Replace the database, and keep its key files as a node does with a corrupt one."""

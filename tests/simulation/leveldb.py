@@ -31,16 +31,15 @@ from pathlib import Path
 from random import Random
 from unittest.mock import patch
 
-from kvnode.__main__ import _open_storage_engine
 from kvnode.errors import Damage, DatabaseCorrupt
 from kvnode.native import leveldb
 from kvnode.storage.database import create_database, open_database
+from kvnode.storage.directory import DatabaseDirectory
 from kvnode.storage.identity import decode_identity, decode_replaced_database_marker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
-from kvnode.storage.recovery.replacement import mark_corrupt
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, open_key_files
 from tests.simulation import cluster
 from tests.simulation.disk import SimDisk
@@ -104,8 +103,9 @@ class LevelDBDisk(SimDisk):
     def _stored_rows(self):
         return {key: self.stored(key) for key in (*self.values, *self.ring_rows)}
 
-    def failing_file_reads(self):
+    def starting(self):
         """Return a context in which some of the START_FILES cannot be read (rule 7)."""
+        self.close()
         failing, original = [*filter(self.fails_to_read_file, START_FILES)], Path.open
 
         def open_file(path, mode="r", *arguments, **options):
@@ -366,39 +366,8 @@ class LevelDBMachine(NodeMachine):
         super().__init__(*arguments)
         self._fullness = self.loop.stream(f"full disk/{self.name}")
 
-    def _open_engine(self, node_keys, log, bad_pages):
-        disk = self.mounted
-        disk.close()
-        replaced_count = len(self.events("database.replaced"))
-        # The fault handler belongs to the whole interpreter.
-        with (
-            patch.multiple(
-                "kvnode.__main__",
-                record_fatal_signals=_clear_fault_file,
-                SystemClock=lambda: self.clock,
-            ),
-            disk.failing_file_reads(),
-        ):
-            engine = _open_storage_engine(
-                disk.directory,
-                decode_identity(self._identity),
-                self.settings.storage,
-                disk,
-                log,
-                bad_pages=bad_pages,
-                node_keys=node_keys,
-            )
-        engine._on_failure = self._engine_failed
-        engine._writer = _Writer(self, engine)
-        engine._compaction_executor = _AtOnce()
-        engine.run_key_file_io = KeyFileQueue(engine, disk, self.loop, self._key_latency_s).run
-        engine._strays._run = engine.run_key_file_io
-        if self.on_next_start and (replaced := self.events("database.replaced")[replaced_count:]):
-            self.put_aside.append(replaced[0].fields["reason"])
-            self._report_start(is_put_aside=True)
-            disk.is_damaged = True
-        disk.opened(engine)
-        return engine
+    def database_files(self, log):
+        return _Directory(self, log)
 
     @property
     def under_way(self):
@@ -412,11 +381,35 @@ class LevelDBMachine(NodeMachine):
             self.mounted.overflow(write_batch, self._fullness)
         self.mounted.write(write_batch, sync=sync)
 
-    def _start_anew(self, reason, damage=Damage.OTHER):
-        self.put_aside.append(reason)
-        self.mounted.is_damaged = True
-        mark_corrupt(self.mounted.directory, reason, damage)
-        self.start()
+
+class _Directory(DatabaseDirectory):
+    """The production code for a node's files, with an engine whose threads get no work."""
+
+    def __init__(self, machine, log):
+        self._machine, disk = machine, machine.mounted
+        super().__init__(disk.directory, machine.settings.storage, disk, machine.clock, log)
+
+    def mark_corrupt(self, reason, damage=Damage.OTHER):
+        # A node that had loaded the files has met a corrupt row, so no loss is unexplained.
+        self._disk.is_damaged |= self._disk.engine is not None
+        super().mark_corrupt(reason, damage)
+
+    def recover(self, identity):
+        machine = self._machine
+        replaced_count = len(machine.events("database.replaced"))
+        super().recover(identity)
+        for replaced in machine.events("database.replaced")[replaced_count:]:
+            self._disk.is_damaged |= machine.on_next_start is not None
+            machine.note_put_aside(replaced.fields["reason"])
+
+    def open_engine(self, *arguments):
+        machine, engine = self._machine, super().open_engine(*arguments)
+        engine._writer = _Writer(machine, engine)
+        engine._compaction_executor = _AtOnce()
+        queue = KeyFileQueue(engine, self._disk, machine.loop, machine._key_latency_s)
+        engine.run_key_file_io = engine._strays._run = queue.run
+        self._disk.opened(engine)
+        return engine
 
 
 def _clear_fault_file(directory):
@@ -487,6 +480,8 @@ def on_leveldb(*, full_one_in=40):
         memory_directory() as root,
         patch.multiple(LevelDBMachine, create=True, new_disk=new_disk, full_one_in=full_one_in),
         patch.object(cluster, "NodeMachine", LevelDBMachine),
+        # The fault handler belongs to the whole interpreter.
+        patch("kvnode.storage.directory.record_fatal_signals", _clear_fault_file),
         patch("kvnode.storage.leveldb.open_key_files", mirrored_key_files),
         patch("kvnode.storage.leveldb.open_database", failing_database),
         patch.object(LevelDBEngine, "_open_database", open_for_the_core_too),

@@ -162,7 +162,8 @@ async def test_node_with_outdated_addresses_learns_the_format_from_a_caller(clus
 
 @simulated()
 async def test_node_rejects_an_older_database_and_leaves_it_unchanged(cluster):
-    await cluster.lose("a3")
+    """Once a peer reports a served format, the node raises its own."""
+    cluster.kill(*cluster.nodes)
     machine = cluster.nodes["a3"]
     current = machine.disk.values[IDENTITY_KEY]
     machine.disk.apply({IDENTITY_KEY: replace(decode_identity(current), format_version=5).encode()})
@@ -171,5 +172,7 @@ async def test_node_rejects_an_older_database_and_leaves_it_unchanged(cluster):
     await asyncio.sleep(_LONG_S)
     assert dict(machine.disk.values) == before, "the node has changed an older database"
     assert "the database has format 5" in machine.refusals.pop()
-    machine.disk.apply({IDENTITY_KEY: current})
+    await cluster.restart("a1", "a2")
     await cluster.restart("a3")
+    assert machine.events("upgrade.finalized")[0].fields["source"] == "its peers"
+    assert decode_identity(machine.disk.values[IDENTITY_KEY]).has_served_format

@@ -135,7 +135,7 @@ WALL_CLOCK_READERS = {
         cluster.commands.tables.format_log_event cluster.local.supervisor._warning_log_line
         cluster.loading.sending._may_have_expired cluster.loading.sending._verify_read_back
         cluster.backup.storage.backends._upload cluster.local.balancer.write_reloadable_config
-        kvnode.__main__._recover_database kvnode.storage.__main__
+        kvnode.storage.directory._truncate_or_replace kvnode.storage.__main__
     """,
 }
 #: The files in ``tests/unit`` that test no single module or folder.

@@ -65,16 +65,22 @@ class FollowedBackup(ServiceBase):
     """Serves the follower's requests, and reports its lag and the erasures that it has saved."""
 
     def __init__(
-        self, context: ServiceContext, registry: ClusterRegistry, sync: AccessRegistrySync
+        self,
+        context: ServiceContext,
+        registry: ClusterRegistry,
+        sync: AccessRegistrySync,
+        *,
+        expects_follower: bool,
+        on_outdated: Callable[[], None],
     ) -> None:
         super().__init__(context)
         self._registry = registry
         self._sync = sync
         self._confirmed: _Mark | None = None
         #: Whether this process runs a follower.
-        self.expects_follower = False
+        self.expects_follower = expects_follower
         #: Called when the follower reports that this node has been rolled back or replaced.
-        self.on_outdated: Callable[[], None] = lambda: None
+        self.on_outdated = on_outdated
         #: The last numbers that a follower has reported of the followed backup.
         self._position: MarkRequest | None = None
         #: The followed backup's id, and the monotonic time at which this process first saw it.

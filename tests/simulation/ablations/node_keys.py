@@ -8,12 +8,12 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from cluster.audit import search
-from kvnode import __main__ as node_main
 from kvnode.config import validation
 from kvnode.node import Node
 from kvnode.replica import old_databases
 from kvnode.services.repair.wrapping import Wrapping
 from kvnode.storage.database import create_database
+from kvnode.storage.directory import DatabaseDirectory
 from kvnode.storage.identity import read_format_version
 from kvnode.storage.sealing import engine, key_file, key_ring
 from kvnode.storage.sealing.engine import SealingEngine
@@ -43,7 +43,10 @@ def files_compared_without_their_node_key(*_):
 
 
 @instead(
-    node_main, "require_node_keys", "I93: .* changes its files", partial(_WRONG_LIST, True, False)
+    DatabaseDirectory,
+    "require_node_keys",
+    "I93: .* changes its files",
+    partial(_WRONG_LIST, True, False),
 )
 def leveldb_opened_before_the_node_keys_are_checked(*_):
     pass

@@ -182,15 +182,13 @@ def test_image_entrypoint_keeps_sigterm_until_stele_can_handle_it():
     assert (result.returncode, result.stdout, result.stderr) == (130, "", "stele: interrupted.\n")
 
 
-def test_node_that_restarts_itself_is_safe_from_log_rotation_signals(tmp_path, monkeypatch):
+def test_node_that_restarts_itself_is_safe_from_log_rotation_signals(monkeypatch):
     """``exec`` removes the handlers, and keeps the signal mask."""
     masks = []
-    monkeypatch.setattr(node_main, "mark_corrupt", lambda *_: None)
     monkeypatch.setattr(
         os, "execv", lambda *_: masks.append(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
     )
-    log = create_process_logger(None, LogFile())
-    node_main._restart_with_new_database(tmp_path, "a bad block", log)
+    node_main._ThisProcess().restart()
     assert masks == [{signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}]
 
 

@@ -129,6 +129,19 @@ async def test_only_the_followed_backup_counts_and_none_is_reported_as_none(clus
 
 
 @simulated(erasing())
+async def test_node_warns_once_of_a_follower_that_has_stopped(cluster):
+    machine = cluster.nodes["a2"]
+    cluster.loop.spawn(machine.process, machine.serving.followed_backup.keep_warning_of_lag())
+    await follow(cluster)
+    await update(cluster)
+    await asyncio.sleep(BACKUP_LAG_WARNING_S - 1)
+    assert not machine.events("backup.lagging")
+    await asyncio.sleep(BACKUP_LAG_WARNING_S)
+    (warning,) = machine.events("backup.lagging")
+    assert warning.fields["lag_s"] >= BACKUP_LAG_WARNING_S
+
+
+@simulated(erasing())
 async def test_served_follower_that_never_reaches_its_target_lags(cluster):
     await asyncio.sleep(BACKUP_LAG_WARNING_S + 1)
     assert least_lagging([report(cluster)]) is None

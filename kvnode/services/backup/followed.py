@@ -19,6 +19,7 @@ Rules
    confirmation replaces it even if it is in the future.
 """
 
+import asyncio
 import hashlib
 from collections.abc import Callable
 from math import ceil
@@ -33,6 +34,7 @@ from kvnode.services.access import AccessRegistrySync
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.state.registry import ClusterRegistry
 from kvnode.views.follower import (
+    BACKUP_LAG_WARNING_S,
     BackupName,
     Confirmation,
     FollowedBackupView,
@@ -44,6 +46,8 @@ from kvnode.views.follower import (
 )
 
 _INVALID_MARK: Final = "the mark is invalid; send the one that this node has issued for the backup"
+_LAG_CHECK_INTERVAL_S: Final = 10.0
+_LAG_WARNING_INTERVAL_S: Final = 3600.0
 
 
 class _Mark(msgspec.Struct, frozen=True, array_like=True):
@@ -166,6 +170,15 @@ class FollowedBackup(ServiceBase):
             return view
         own = self._registry.backup_commits.get(last.backup_id, 0)
         return msgspec.structs.replace(view, is_ahead=lacks_update(own, last.commit, last.reserved))
+
+    async def keep_warning_of_lag(self) -> None:
+        """Log a lag once an hour, because a follower that was lost with its host cannot."""
+        while True:
+            await asyncio.sleep(_LAG_CHECK_INTERVAL_S)
+            if (lag_s := self._report_lag().lag_s) > BACKUP_LAG_WARNING_S:
+                detail = "the backup is not being updated; check all nodes and its follower's host"
+                self._log.warning("backup.lagging", lag_s=round(lag_s), detail=detail)
+                await asyncio.sleep(_LAG_WARNING_INTERVAL_S)
 
     def _report_lag(self) -> FollowedBackupView:
         backup_id, now_s = self.backup_id, self._monotonic_s()

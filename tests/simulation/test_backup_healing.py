@@ -221,6 +221,21 @@ async def test_healing_keeps_a_tombstone_that_the_cluster_has_purged(cluster, tm
 
 
 @simulated(SHORT)
+async def test_healing_keeps_the_purged_tombstones_in_a_damaged_file(cluster, tmp_path):
+    storage = DirectoryStorage(tmp_path, parse_keys(generate_key(), "the key"))
+    key = Key(cluster)
+    await key.create()
+    await key.delete(erased=True)
+    await run(cluster, storage)
+    expected = states(storage)
+    await asyncio.sleep(100)
+    name = names_in(tmp_path)[0]
+    (tmp_path / name).write_bytes((tmp_path / name).read_bytes().replace(b"age-", b"afe-", 1))
+    assert await heal(cluster, storage) == [name]
+    assert states(storage) == expected != {}
+
+
+@simulated(SHORT)
 async def test_document_whose_purged_tombstone_is_lost_stays_deleted(cluster, tmp_path):
     key = Key(cluster)
     await key.create()

@@ -31,6 +31,8 @@ MANIFEST_VERSION_MAX: Final = 5
 #: The versions before this one equal the newest record version in the backup.
 _FIRST_ENCRYPTED_VERSION: Final = 5
 _CHECKSUM_FIELD: Final = "checksum"
+#: The search for a flipped bit parses the manifest once per bit, so this size takes minutes.
+_CORRECTABLE_BYTES_MAX: Final = 64 * 1024
 
 #: A later time could not be printed, because its year has five digits.
 _Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
@@ -287,20 +289,25 @@ def make_delete_cutoff_lookup(layers: Sequence[BackupLayer]) -> Callable[[int], 
     )
 
 
-def read_manifest(location: Location) -> Manifest | None:
-    """Return the manifest of a backup, or None if there is none. Raises BackupError."""
+def read_manifest(location: Location, *, salvage: bool = False) -> Manifest | None:
+    """Return the manifest of a backup, or None if there is none. Raises BackupError.
+
+    With ``salvage``, one flipped bit is corrected, also in later reads through the same storage.
+    """
     storage = storage_at(location)
     path = f"{storage}/{MANIFEST_FILE}"
     try:
         with storage.open(MANIFEST_FILE) as stream:
             content = stream.read()
+        if salvage and (repaired := _correct_flipped_bit(content)):
+            storage.manifest_repairs[content] = repaired
+        content = storage.manifest_repairs.get(content, content)
         manifest = msgspec.json.decode(content, type=Manifest)
-        fields = msgspec.json.decode(content, type=dict[str, object])
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise _damaged_manifest(storage, f"is not a valid backup manifest: {error}") from error
-    if (checksum := fields.pop(_CHECKSUM_FIELD, None)) and checksum != _checksum_of(fields):
+    if _matches_checksum(content) is False:
         raise _damaged_manifest(storage, "does not match its checksum")
     if not 1 <= manifest.version <= MANIFEST_VERSION_MAX:
         raise BackupError(
@@ -327,8 +334,33 @@ def read_manifest(location: Location) -> Manifest | None:
 def _damaged_manifest(storage: Storage, fault: str) -> ManifestDamaged:
     return ManifestDamaged(
         f"{storage}/{MANIFEST_FILE} {fault}. Use another copy of the backup. If its cluster still "
-        f"has all data, {storage.heal_command} repairs this one."
+        f"has all data, {storage.heal_command} repairs this one. Otherwise, a restore with "
+        "--salvage can correct one flipped bit."
     )
+
+
+def _correct_flipped_bit(content: bytes) -> bytes | None:
+    """Return the manifest that differs from a corrupt one in one bit, and matches its checksum."""
+    if len(content) > _CORRECTABLE_BYTES_MAX or _matches_checksum(content) is not False:
+        return None
+    candidate = bytearray(content)
+    for position, byte in enumerate(content):
+        for bit in range(8):
+            candidate[position] = byte ^ 1 << bit
+            if _matches_checksum(candidate):
+                return bytes(candidate)
+        candidate[position] = byte
+    return None
+
+
+def _matches_checksum(content: bytes | bytearray) -> bool | None:
+    """Return whether a manifest is intact, or None if it is valid JSON without a checksum."""
+    try:
+        fields = msgspec.json.decode(content, type=dict[str, object])
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return False
+    checksum = fields.pop(_CHECKSUM_FIELD, None)
+    return checksum == _checksum_of(fields) if checksum else None
 
 
 def _checksum_of(fields: object) -> str:

@@ -14,9 +14,9 @@ Rules
 import heapq
 import tarfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from io import BufferedReader
 from itertools import chain, groupby
 from lzma import LZMAError
@@ -26,6 +26,7 @@ from typing import Final
 
 import msgspec
 
+from cluster.backup.format.frames import ZSTD_MAGIC
 from cluster.backup.format.manifest import (
     MANIFEST_FILE,
     BackupFile,
@@ -38,13 +39,11 @@ from cluster.backup.format.manifest import (
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage.backends import BackupDamaged, BackupError, Storage, UnpackedStorage
-from cluster.spool import Spool, SpoolError
+from cluster.spool import Spool, SpooledFile, SpoolError
 from cluster.zstd import zstd
 from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
 from kvnode.views.backup import BackupLine
 
-#: The magic number of zstd. The module ``tarfile`` recognises it only from Python 3.14 on.
-_ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 #: How much of one partition's lines is held in memory.
 _PARTITION_MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The advice when temporary files cannot be written.
@@ -64,6 +63,8 @@ class Backup:
     may_change_concurrently: bool = False
     #: Whether ``check_backup_intact`` has read its files.
     is_verified: bool = False
+    #: By name, what to read in place of a damaged data file (``cluster.backup.format.rescuing``).
+    substitutes: Mapping[str, SpooledFile] = field(default_factory=dict)
 
     def newest_records(self) -> Iterator[BackupLine]:
         """Yield the newest state of each document, deleted and expired ones included."""
@@ -137,8 +138,8 @@ class Backup:
         self, part: LayerPart, partitions: int
     ) -> Iterator[tuple[int, BackupLine, bytes]]:
         """Yield a part's lines. Out of order, an older line could pass for the newest (rule 1)."""
-        previous = part.first_partition
-        for row in read_lines(self.storage, part.data, partitions):
+        previous, substitute = part.first_partition, self.substitutes.get(part.data.name)
+        for row in read_lines(self.storage, part.data, partitions, substitute):
             if not previous <= row[0] <= part.last_partition:
                 raise BackupError(
                     f"{self.storage}/{part.data.name} does not match the partitions in "
@@ -173,16 +174,19 @@ def _newest_record_per_document(
 
 
 def read_lines(
-    storage: Storage, file: BackupFile, partitions: int
+    storage: Storage, file: BackupFile, partitions: int, substitute: SpooledFile | None = None
 ) -> Iterator[tuple[int, BackupLine, bytes]]:
     """Yield (partition, decoded line, JSON) for each line of a data file. Raises BackupError."""
     try:
-        with storage.open_content(file.name) as compressed, zstd.open(compressed, "rb") as stream:
+        with (
+            substitute.open() if substitute else storage.open_content(file.name) as compressed,
+            zstd.open(compressed, "rb") as stream,
+        ):
             for text in stream:
                 line = decode_backup_line(text)
                 yield partition_of(document_id_of(line), partitions), line, text
     except SpoolError as error:
-        raise _spool_error(error) from error
+        raise spool_error(error) from error
     except (OSError, EOFError, zstd.ZstdError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         is_outage = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
@@ -191,7 +195,7 @@ def read_lines(
         ) from error
 
 
-def _spool_error(error: SpoolError) -> BackupError:
+def spool_error(error: SpoolError) -> BackupError:
     """Describe a failure of a temporary file, which must not pass for corruption of the backup."""
     return BackupError(f"{error.filename}: {error.strerror}; {TEMP_FILE_WRITE_ERROR_ADVICE}.")
 
@@ -219,7 +223,7 @@ def verify_size_and_checksum(storage: Storage, file: BackupFile) -> str:
         with storage.open(file.name) as stream:
             actual = checksum_file(file.name, stream)
     except SpoolError as error:
-        raise _spool_error(error) from error
+        raise spool_error(error) from error
     except OSError as error:
         problem = "can't be read" if isinstance(error, FileNotFoundError) else _INACCESSIBLE
         return f"{problem} ({error.strerror or error})"
@@ -233,13 +237,13 @@ def is_access_failure(fault: str) -> bool:
     return fault.startswith(_INACCESSIBLE)
 
 
-def open_backup(location: Location, keys: BackupKeys = NO_KEYS) -> Backup:
+def open_backup(location: Location, keys: BackupKeys = NO_KEYS, *, salvage: bool = False) -> Backup:
     """Open the backup in a directory or at an S3 URL. Raises BackupError.
 
-    Its manifest and its checksums need no keys.
+    Its manifest and its checksums need no keys. See ``read_manifest`` for ``salvage``.
     """
     storage = storage_at(location, keys)
-    manifest = read_manifest(storage)
+    manifest = read_manifest(storage, salvage=salvage)
     if manifest is None:
         raise BackupError(
             f"{storage} has no {MANIFEST_FILE}: it is not a backup, or its first run has not "
@@ -248,13 +252,16 @@ def open_backup(location: Location, keys: BackupKeys = NO_KEYS) -> Backup:
     return Backup(storage, manifest, may_change_concurrently=True)
 
 
-def unpack_tar_backup(stream: BufferedReader, location: str, keys: BackupKeys = NO_KEYS) -> Backup:
+def unpack_tar_backup(
+    stream: BufferedReader, location: str, keys: BackupKeys = NO_KEYS, *, salvage: bool = False
+) -> Backup:
     """Copy a backup from a tar stream into a spool, and open it. Messages call it ``location``.
 
     The stream may be compressed, and the backup may be in a subdirectory. Raises BackupError.
     """
     storage, directories = UnpackedStorage(location, keys), set[PurePosixPath]()
-    packed = stream.peek(len(_ZSTD_MAGIC)).startswith(_ZSTD_MAGIC)
+    # The module ``tarfile`` recognises zstd only from Python 3.14 on.
+    packed = stream.peek(len(ZSTD_MAGIC)).startswith(ZSTD_MAGIC)
     try:
         with (
             zstd.ZstdFile(stream) if packed else nullcontext(stream) as unpacked,
@@ -264,7 +271,7 @@ def unpack_tar_backup(stream: BufferedReader, location: str, keys: BackupKeys = 
                 # Backups contain nothing but regular files.
                 path = _member_path(member)
                 if member.isreg() and (content := members.extractfile(member)):
-                    storage.add_to_cache(str(path), content)
+                    storage.add_member(path, content)
                     if path.name == MANIFEST_FILE:
                         directories.add(path.parent)
     except (tarfile.TarError, EOFError, zlib.error, LZMAError, zstd.ZstdError) as error:
@@ -281,7 +288,7 @@ def unpack_tar_backup(stream: BufferedReader, location: str, keys: BackupKeys = 
             f"the input contains {len(directories)} backups. Unpack it, and pass one of them."
         )
     (storage.directory,) = directories
-    return open_backup(storage)
+    return open_backup(storage, salvage=salvage)
 
 
 def _member_path(member: tarfile.TarInfo) -> PurePosixPath:

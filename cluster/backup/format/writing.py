@@ -41,7 +41,7 @@ from cluster.backup.format.manifest import (
     checksum_file,
 )
 from cluster.backup.format.reading import Backup, decode_backup_line
-from cluster.backup.keys.encryption import encrypt
+from cluster.backup.keys.encryption import CHUNK_BYTES, encrypt
 from cluster.backup.steps import Steps
 from cluster.backup.storage.backends import (
     DATA_FILE_SUFFIX,
@@ -60,6 +60,7 @@ UNMERGED_LAYERS_MAX: Final = 16
 #: The amount of JSON that a ``PartitionGroupBuffer`` buffers before it compresses the JSON into
 #: zstd frames, which go to a spool.
 _ZSTD_FRAME_INPUT_BYTES: Final = 2 * 1024 * 1024
+_FRAMES_PER_REWRITE_MIN: Final = 8
 #: The number of groups into which a merge divides the partitions, to limit memory use.
 _PARTITION_GROUPS_PER_MERGE: Final = 64
 _FIRST_VERSION_WITH_SUMMARIES: Final = 3
@@ -298,6 +299,14 @@ def write_file(storage: Storage, name: str, content: bytes) -> BackupFile:
     with create_file(storage, name) as file:
         file.write(content)
         return commit_file(storage, name, file)
+
+
+def frame_input_bytes(file: BackupFile) -> int:
+    """Return how much JSON to put into each zstd frame when a data file is rewritten.
+
+    Larger frames compress better, but a fault makes the rest of its frame unreadable.
+    """
+    return min(max(CHUNK_BYTES, file.bytes // _FRAMES_PER_REWRITE_MIN), _ZSTD_FRAME_INPUT_BYTES)
 
 
 def earliest_nonzero_time(a_ms: int, b_ms: int) -> int:

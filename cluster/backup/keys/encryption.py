@@ -15,9 +15,9 @@ import pyrage
 from cluster.backup.keys.key_file import BackupKeys
 
 _HEADER_END_PREFIX: Final = b"--- "
-_NONCE_BYTES: Final = 16
-_CHUNK_BYTES: Final = 64 * 1024
-_TAG_BYTES: Final = 16
+NONCE_BYTES: Final = 16
+CHUNK_BYTES: Final = 64 * 1024
+TAG_BYTES: Final = 16
 
 
 class DecryptionError(ValueError):
@@ -87,7 +87,7 @@ def decrypt(source: IO[bytes], target: IO[bytes], keys: BackupKeys) -> None:
 def _holds_plaintext_of_size(file: IO[bytes], size: int) -> bool:
     """Return whether an age file is exactly as long as one with ``size`` bytes of plaintext."""
     file.seek(0)
-    while (line := file.readline(_CHUNK_BYTES)) and not line.startswith(_HEADER_END_PREFIX):
+    while (line := file.readline(CHUNK_BYTES)) and not line.startswith(_HEADER_END_PREFIX):
         pass
-    header_bytes, chunks = file.tell(), max(1, -(-size // _CHUNK_BYTES))
-    return file.seek(0, os.SEEK_END) == header_bytes + _NONCE_BYTES + size + chunks * _TAG_BYTES
+    header_bytes, chunks = file.tell(), max(1, -(-size // CHUNK_BYTES))
+    return file.seek(0, os.SEEK_END) == header_bytes + NONCE_BYTES + size + chunks * TAG_BYTES

@@ -24,6 +24,7 @@ from cluster.admin.api import RequestRejected
 from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.backup.format.integrity import check_backup_intact
 from cluster.backup.format.manifest import (
+    MANIFEST_FILE,
     Manifest,
     describe_invalid_access,
     require_keys,
@@ -111,6 +112,11 @@ def restore(cluster: Cluster, backup: Backup, options: RestoreOptions, output: R
         # The format will not change, so fail before the backup is read.
         check_record_version_supported(info, manifest.record_version)
     backup = check_restorable(backup, options)
+    if backup.storage.manifest_repairs:
+        output.warn(
+            f"stele: {backup.storage}/{MANIFEST_FILE} has a flipped bit, which its checksum has "
+            "corrected for this restore. Check the backup's disk."
+        )
     losses = count_identity_losses(backup, info)
     if not options.new_identity:
         require_same_identity(backup, info, losses, is_secure=cluster.is_secure)

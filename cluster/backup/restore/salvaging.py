@@ -1,36 +1,35 @@
 """Reads all that is safe to restore from a backup with damaged files.
 
-A damaged data file may have had the tombstone of a document whose content is in an earlier layer.
+A damaged data file keeps its authentic lines (``cluster.backup.format.rescuing``). One of its lost
+lines may have been the tombstone of a document whose content is in an earlier layer.
 
 Rules
 -----
-1. A line with content is *withheld* if a damaged file may have had a later line with its id, and no
-   intact file has a line after that one. A line without content reveals nothing, so it stays.
+1. A line with content is *withheld* if a damaged file may have lost a later line with its id, and
+   no line after that one is left. A line without content reveals nothing, so it stays.
 2. An index entry lists its whole tree range. So a data file has changed exactly the ids in which
    its index differs from those of the earlier layers. But a tombstone leaves the index without a
    line, so that is no change. Its key may have a live document by then.
-3. If any of those indexes is damaged too, the file may have changed every id in its partitions.
+3. If any of those indexes is damaged too, the file may have changed every id in the partitions in
+   which it has lost lines.
 4. An intact data file needs no index, so a damaged index alone withholds nothing.
 """
 
+import dataclasses
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.format.generations import record_from_summary
-from cluster.backup.format.index import (
-    ERASED_IDS_FAMILY,
-    KEY_SUMMARIES_FAMILY,
-    Index,
-    RecordDigests,
-)
-from cluster.backup.format.manifest import BackupLayer, LayerPart, Manifest
+from cluster.backup.format.index import ERASED_IDS_FAMILY, Index, RecordDigests
+from cluster.backup.format.manifest import BackupLayer, LayerPart
 from cluster.backup.format.reading import Backup, document_id_of
+from cluster.backup.format.rescuing import Remains, live_ids, rescue
 from cluster.backup.storage.backends import BackupError
-from kvnode.views.backup import DELETED, EXPIRING, LASTING, BackupLine, MerkleTreeRange
+from kvnode.views.backup import DELETED, BackupLine, MerkleTreeRange
 from kvnode.views.formatting import format_count
 
 
@@ -41,29 +40,30 @@ class Losses(msgspec.Struct, frozen=True):
     damaged_files: dict[str, str]
     #: The documents whose content is intact, but which a damaged file may have ended.
     withheld: int
-    #: The other documents that only the damaged files had. None if an index is damaged too.
+    #: The other documents that only the damaged parts had. None if an index is damaged too.
     lost: int | None
 
     def describe(self) -> list[str]:
         lost = "an unknown number" if self.lost is None else f"{self.lost:,}"
         return [
             *(f"{name} {fault}" for name, fault in self.damaged_files.items()),
-            f"withheld {format_count(self.withheld, 'document')} that the damaged files may have "
+            f"withheld {format_count(self.withheld, 'document')} that the damaged parts may have "
             "deleted, erased or replaced",
-            f"documents that were only in the damaged files: {lost}",
-            "the backup is damaged, so back up to a new location, and then delete this backup",
+            f"documents that were only in the damaged parts: {lost}",
+            "back up to a new location, and keep this backup while any document is missing",
+            "if you find an intact copy of a damaged file, put it back and restore again",
         ]
 
 
 @dataclass(frozen=True)
 class _Gap:
-    """A damaged data file."""
+    """The lost lines of a damaged data file."""
 
-    partitions: range
+    partitions: Collection[int]
     #: The ids that it has changed, and those of them that it left live. None means unknown.
     changed: Collection[bytes] | None
     live: Collection[bytes] | None
-    #: The ids in these partitions that have an intact line in a later layer.
+    #: The ids in these partitions whose last line in this file, or a later line, is left.
     superseded: Collection[bytes]
 
     def may_override(self, partition: int, document_id: bytes) -> bool:
@@ -73,7 +73,7 @@ class _Gap:
 
 @dataclass(frozen=True)
 class SalvagedBackup(Backup):
-    """A backup without its damaged parts, and without the lines of rule 1."""
+    """A backup with the remains of its damaged files, and without the lines of rule 1."""
 
     gaps: Sequence[_Gap] = ()
     losses: Losses | None = None
@@ -82,7 +82,7 @@ class SalvagedBackup(Backup):
         return (line for line, is_safe in self.judged_records() if is_safe)
 
     def judged_records(self) -> Iterator[tuple[BackupLine, bool]]:
-        """Yield the newest intact line of each document, and whether it is safe to restore."""
+        """Yield the newest authentic line of each document, and whether it is safe to restore."""
         for partition, lines in self.newest_records_by_partition():
             for line in (line for line in lines if not line.purged):
                 document_id = document_id_of(line)
@@ -104,21 +104,17 @@ def salvage(backup: Backup) -> Backup:
         if not faults or (newer := backup.reread_manifest_if_changed(manifest)) is None:
             break
         manifest = newer
-    damaged = [
-        (at, part)
-        for at, layer in enumerate(manifest.layers)
-        for part in layer.parts
-        if part.data.name in faults
-    ]
-    if not damaged:
+    if not (remains := rescue(fixed, faults, skips_errors=True)):
         return Backup(backup.storage, manifest, backup.may_change_concurrently, is_verified=True)
-    layers = [
-        replace(layer, parts=[part for part in layer.parts if part.data.name not in faults])
-        for layer in manifest.layers
+    substitutes = {name: left.lines for name, left in remains.items()}
+    rescued = SalvagedBackup(backup.storage, manifest, is_verified=True, substitutes=substitutes)
+    gaps = [
+        _measure_gap(rescued, position, part, left, faults)
+        for position, layer in enumerate(manifest.layers)
+        for part in layer.parts
+        if (left := remains.get(part.data.name)) and left.incomplete
     ]
-    intact = replace(manifest, layers=layers)
-    gaps = [_measure_gap(fixed, intact, at, part, faults) for at, part in damaged]
-    salvaged = SalvagedBackup(backup.storage, intact, is_verified=True, gaps=gaps)
+    salvaged = dataclasses.replace(rescued, gaps=gaps)
     newest_ms = max(layer.complete_to_ms for layer in manifest.layers)
     is_current = {
         document_id_of(line): not _has_ended(line, newest_ms)
@@ -126,7 +122,7 @@ def salvage(backup: Backup) -> Backup:
         if not is_safe
     }
     losses = Losses(faults, sum(is_current.values()), _count_lost(gaps, is_current))
-    return SalvagedBackup(backup.storage, intact, is_verified=True, gaps=gaps, losses=losses)
+    return dataclasses.replace(salvaged, losses=losses)
 
 
 def _has_ended(line: BackupLine, at_ms: int) -> bool:
@@ -144,27 +140,25 @@ def _count_lost(gaps: Sequence[_Gap], withheld: Collection[bytes]) -> int | None
 
 
 def _measure_gap(
-    backup: Backup, intact: Manifest, position: int, part: LayerPart, faults: Collection[str]
+    backup: Backup, position: int, part: LayerPart, remains: Remains, faults: Collection[str]
 ) -> _Gap:
     partitions = range(part.first_partition, part.last_partition + 1)
-    later = replace(intact, layers=_within(intact.layers[position + 1 :], partitions))
+    layers = backup.manifest.layers
+    later = replace(backup.manifest, layers=_within(layers[position + 1 :], partitions))
+    newer = dataclasses.replace(backup, manifest=later).newest_records_by_partition()
     superseded = {
         document_id_of(line)
-        for partition, lines in Backup(backup.storage, later).newest_records_by_partition()
+        for partition, lines in newer
         if partition in partitions
         for line in lines
-    }
-    layers = backup.manifest.layers
+    }.union(remains.confirmed)
     earlier, own = _within(layers[:position], partitions), replace(layers[position], parts=[part])
     indexes = {each.index.name for layer in (*earlier, own) for each in layer.parts}
     if indexes.isdisjoint(faults) and own.kind == "records":
-        try:
-            changed, live = _compare_indexes(backup, earlier, own, partitions)
-        except BackupError:
-            # An index that has become unreadable since is damaged too (rule 3).
-            return _Gap(partitions, None, None, superseded)
-        return _Gap(partitions, changed, live, superseded)
-    return _Gap(partitions, None, None, superseded)
+        # An index that has become unreadable since is damaged too (rule 3).
+        with suppress(BackupError):
+            return _Gap(partitions, *_compare_indexes(backup, earlier, own, partitions), superseded)
+    return _Gap(remains.incomplete, None, None, superseded)
 
 
 def _within(layers: Sequence[BackupLayer], partitions: range) -> list[BackupLayer]:
@@ -188,22 +182,7 @@ def _compare_indexes(
         written[tree_range.family].update(records.items() - old.items())
         if not _lists_tombstones(tree_range):
             changed |= old.keys() - records.keys()
-    return changed.union(*written.values()), _live_ids(written)
-
-
-def _live_ids(written: Mapping[int, RecordDigests]) -> set[bytes]:
-    """Return the ids that a layer leaves live, given its new index entries by family.
-
-    After an incomplete update, an id may be listed both as live and as deleted. The tombstone is
-    then the newer record, unless a key's summary shows that it was set again.
-    """
-    set_again = {
-        key
-        for key, summary in written.get(KEY_SUMMARIES_FAMILY, {}).items()
-        if record_from_summary(summary).tombstone is None
-    }
-    listed = {*written.get(LASTING, ()), *written.get(EXPIRING, ())}
-    return listed - ({*written.get(DELETED, ())} - set_again)
+    return changed.union(*written.values()), live_ids(written)
 
 
 def _lists_tombstones(tree_range: MerkleTreeRange) -> bool:

@@ -125,6 +125,8 @@ class Storage(ABC):
     def __init__(self, keys: BackupKeys = NO_KEYS) -> None:
         #: With keys, all new data and index files are encrypted.
         self.keys = keys
+        #: By the bytes of a corrupt manifest, what to read in its place.
+        self.manifest_repairs: dict[bytes, bytes] = {}
         self._cached_files: dict[str, SpooledFile] = {}
         self._close_cache = ExitStack()
         weakref.finalize(self, self._close_cache.close)
@@ -485,7 +487,7 @@ class TarStreamStorage(RemoteStorage):
 
 
 class UnpackedStorage(Storage):
-    """The files of a tar stream, which ``add_to_cache`` collects. They can only be read."""
+    """The files of a tar stream, which ``add_member`` collects. They can only be read."""
 
     def __init__(self, location: str, keys: BackupKeys = NO_KEYS) -> None:
         super().__init__(keys)
@@ -496,13 +498,17 @@ class UnpackedStorage(Storage):
     def __str__(self) -> str:
         return self._location
 
+    def add_member(self, path: PurePosixPath, content: IO[bytes]) -> None:
+        # The slash keeps a file's stored bytes apart from its decrypted content in the cache.
+        self.add_to_cache(f"/{path}", content)
+
     def open(self, name: str) -> IO[bytes]:
-        if (file := self._cached_files.get(str(self.directory / name))) is None:
+        if (file := self._cached_files.get(f"/{self.directory / name}")) is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), f"{self}/{name}")
         return file.open()
 
     def _reject(self, *_: object, **__: object) -> NoReturn:
         raise BackupError(f"{self} is a tar file, which cannot be updated. Unpack it first.")
 
-    read_at = create_file = commit_file = write_or_replace_file = lock = _reject
+    create_file = commit_file = write_or_replace_file = lock = _reject
     top_level_names = layer_file_sizes = remove_unused_layer_files = _reject

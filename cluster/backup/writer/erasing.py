@@ -50,7 +50,12 @@ from cluster.backup.format.reading import (
     read_lines,
 )
 from cluster.backup.format.scope import ErasureScope
-from cluster.backup.format.writing import commit_spool, earliest_nonzero_time, write_file
+from cluster.backup.format.writing import (
+    commit_spool,
+    earliest_nonzero_time,
+    frame_input_bytes,
+    write_file,
+)
 from cluster.backup.steps import LINES_PER_STEP, Steps
 from cluster.backup.storage.backends import BackupError, next_revision_name
 from cluster.spool import Spool
@@ -342,7 +347,7 @@ class ContentRemover:
         name, count = next_revision_name(part.data.name), 0
         version = part.record_version
         with Spool(self._storage.temp_directory) as file:
-            compressor = zstd.ZstdCompressor()
+            compressor, frame_bytes = zstd.ZstdCompressor(), 0
             lines = self._lines_with_obsolete_flag(part)
             for number, (line, text, is_obsolete) in enumerate(lines, 1):
                 if number % LINES_PER_STEP == 0:
@@ -353,6 +358,10 @@ class ContentRemover:
                     kept = msgspec.json.encode(tombstone) + b"\n"
                     version = max(version, required_record_version(tombstone))
                 count += bool(kept)
+                if frame_bytes >= frame_input_bytes(part.data):
+                    file.write(compressor.flush())
+                    frame_bytes = 0
+                frame_bytes += len(kept)
                 file.write(compressor.compress(kept))
             file.write(compressor.flush())
             data = commit_spool(self._storage, name, file)

@@ -1,11 +1,11 @@
-"""Rewrites the readable lines of a damaged backup as one layer, with a new index.
+"""Rewrites the authentic lines of a damaged backup as one layer, with a new index.
 
-An index entry also lists records whose lines are in earlier files. So once a data file is lost, the
+An index entry also lists records whose lines are in earlier files. So once any line is lost, the
 whole index is wrong, and only the lines show what the backup still has.
 
 Rules
 -----
-1. A lost file may have had the tombstone of an earlier line. The layer therefore claims to be
+1. A damaged file may have lost the tombstone of an earlier line. The layer therefore claims to be
    complete only up to the layer before that file, so that a purge can explain the document's
    absence from the cluster.
 2. Without a manifest, the names of the layers give their order. If that is wrong, the cluster
@@ -28,6 +28,7 @@ from cluster.backup.format.manifest import (
     complete_to_ms_of,
 )
 from cluster.backup.format.reading import Backup, read_lines
+from cluster.backup.format.rescuing import rescue
 from cluster.backup.format.writing import LayerWriter, PartitionGroupBuffer
 from cluster.backup.storage.backends import (
     DATA_FILE_SUFFIX,
@@ -49,14 +50,17 @@ from kvnode.views.backup import BackupClusterInfo, BackupLine, BackupRow
 def salvage(
     target: Target, layers: Sequence[BackupLayer], damaged: Collection[str], info: BackupClusterInfo
 ) -> BackupLayer:
-    """Write the newest lines of the data files that are not ``damaged``. Raises BackupError."""
-    intact = [
-        replace(layer, parts=[part for part in layer.parts if part.data.name not in damaged])
-        for layer in layers
-    ]
-    first_loss = next((at for at in range(1, len(layers)) if intact[at] != layers[at]), None)
-    at_ms, size = complete_to_ms_of(layers[:first_loss]), partitions_per_group(info)
-    backup = Backup(target.storage, replace(target.manifest, layers=intact, recipients=()))
+    """Write the newest lines that are left. Raises BackupError or OSError."""
+    losses = (
+        at
+        for at in range(1, len(layers))
+        if any(part.data.name in damaged for part in layers[at].parts)
+    )
+    at_ms, size = complete_to_ms_of(layers[: next(losses, None)]), partitions_per_group(info)
+    manifest = replace(target.manifest, layers=[*layers], recipients=())
+    remains = rescue(Backup(target.storage, manifest), damaged, skips_errors=False)
+    substitutes = {name: left.lines for name, left in remains.items()}
+    backup = Backup(target.storage, manifest, substitutes=substitutes)
     groups = groupby(backup.newest_records_by_partition(), key=lambda entry: entry[0] // size)
     name, empty = target.new_layer_name(at_ms), BackupLayer(at_ms, at_ms)
     with (

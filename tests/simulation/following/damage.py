@@ -71,7 +71,12 @@ def judge_damage(watch, names, chance, met):
     restored = {
         line.id: line.content for line in backup.newest_records() if line.content is not None
     }
-    intact, left = _newest_lines(files, ()), _newest_lines(files, names)
+    rescued = {name: lines.open().read() for name, lines in backup.substitutes.items()}
+    for name, content in rescued.items():
+        original = _lines_in(files[name])
+        if altered := [line for line in _lines_in(content) if line not in original]:
+            watch.violated("I112", f"{name} never had the rescued lines {altered}")
+    intact, left = _newest_lines(files), _newest_lines(files | rescued)
     for key, content in restored.items():
         # The newest line may be in a damaged file, as long as an intact file has the same one.
         if intact[key][1].get("content") != content or intact[key][1] != left[key][1]:
@@ -87,7 +92,7 @@ def judge_damage(watch, names, chance, met):
     current = [key for key in withheld if not _has_ended(left[key][1], now_ms)]
     # An incomplete update may leave a deleted document in the index of the live ones too. Its later
     # removal from there looks like a new line.
-    needless = [key for key in current if key in live and intact[key][0] not in names]
+    needless = [key for key in current if key in live and intact[key][0] == left[key][0]]
     # An expired document is no loss, and its line may have outlived its entry in the index.
     missed = [key for key in lost if not _has_ended(intact[key][1], max(now_ms, newest_ms))]
     is_true = losses.lost is None or (len(missed) <= losses.lost <= len(lost) and not needless)
@@ -135,12 +140,17 @@ def _has_ended(line, at_ms):
     return any(0 < line.get(end, 0) <= at_ms for end in ("expires_at_ms", "delete_at_ms"))
 
 
-def _newest_lines(files, skipped):
+def _newest_lines(files):
     """Return the file and the last line of each id, read without the product's reader."""
     parts = [part for layer in json.loads(files[_MANIFEST])["layers"] for part in layer["parts"]]
     return {
         line["id"]: (name, line)
         for name in (part["data"]["name"] for part in parts)
-        if name not in skipped and files[name]
-        for line in map(json.loads, zstd.decompress(files[name]).splitlines())
+        for line in _lines_in(files[name])
     }
+
+
+def _lines_in(content):
+    """Return a data file's lines, without the only field that is not part of their records."""
+    lines = map(json.loads, zstd.decompress(content).splitlines() if content else ())
+    return [line | {"expired_by_ms": 0} for line in lines]

@@ -200,12 +200,11 @@ def _parse_calendar(typed: str, text: str, now_ms: int) -> Time:
     clock = _CLOCK.match(rest)
     if separator.isdigit() or not (day or clock) or (separator and not (rest or separator in "Zz")):
         raise _not_a_time(typed)
-    if day and clock and separator in "+-":
+    if day and clock and _may_be_offset(separator + rest):
         remedy = f"Write {day[0]}T{rest} or {day[0]}T00:00{separator}{rest}"
         if separator == "+":
             raise _ambiguous(typed, f"+{rest} may be a time or a zone", remedy)
-        if _OFFSET.fullmatch(f"-{rest}") and -timedelta(hours=int(clock["hour"])) >= _OFFSET_MIN:
-            caveat = f"-{rest} in {typed} is read as a time, not as a zone. {remedy}."
+        caveat = f"-{rest} in {typed} is read as a time, not as a zone. {remedy}."
     zone_text = rest[clock.end() :].strip() if clock else (separator + rest).strip()
     time_of_day = _parse_clock(typed, clock) if clock else time()
     zone = _parse_zone(typed, zone_text)
@@ -225,6 +224,12 @@ def _parse_calendar(typed: str, text: str, now_ms: int) -> Time:
             )
     at_ms = _in_zone(typed, datetime.combine(calendar_day, time_of_day), zone)
     return Time(at_ms, days_from_today is not None, not zone_text, caveat)
+
+
+def _may_be_offset(text: str) -> bool:
+    """Return whether a text is the offset of a zone, all of which are from -12:00 to +14:00."""
+    offset = re.fullmatch(r"([+-]\d\d?)(?::?(?:00|30|45))?", text)
+    return offset is not None and -12 <= int(offset[1]) <= 14
 
 
 def _parse_day(typed: str, day: re.Match[str]) -> date:

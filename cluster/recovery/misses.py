@@ -131,6 +131,9 @@ class _Search:
         found: list[DocumentRecovery] = []
         candidate_count = 0
         for selection in selections:
+            if time.monotonic() > self._deadline_s:
+                self._is_partial = True
+                break
             with PeriodRecovery(self._cluster, selection, getpass.getuser()) as recovery:
                 for page in recovery.preview():
                     found += [one for one in page if one.result == "recoverable"]

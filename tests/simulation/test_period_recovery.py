@@ -211,7 +211,8 @@ async def test_later_recovery_with_keys_leaves_one_document(cluster, copy_is):
         with patch.object(period_recovery._Page, "_erase", side_effect=Unavailable("no quorum")):
             assert results((await recover(cluster, with_keys=True))[0]) == {"failed": 1}
     found, _ = await recover(cluster, with_keys=True)
-    assert format_document_id(copy_id) in found[stored_id].erased_copies
+    erased = found[stored_id].erased_copies
+    assert format_document_id(copy_id) in erased, "the recovery has kept the copy"
     for _ in range(2):
         await level(cluster)
         assert [live_contents(cluster, name) for name in ("a1", "b1")] == [{"<x>": 1}] * 2
@@ -231,7 +232,8 @@ async def test_recovery_with_keys_spares_the_copy_of_an_earlier_document(cluster
     await put(cluster, stored_id, content)
     await delete(cluster, stored_id)
     found, _ = await recover(cluster, with_keys=True)
-    assert (found[stored_id].result, found[stored_id].erased_copies) == ("recovered", [])
+    assert found[stored_id].result == "recovered"
+    assert not found[stored_id].erased_copies, "the recovery has erased another document"
     await level(cluster)
     assert live_contents(cluster).total() == 2
 

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from kvnode.admin import period_recovery
 from kvnode.coordinator import election
 from kvnode.model import recovery
 from kvnode.services.removal import document_plan
@@ -41,4 +42,24 @@ def replay_of_a_key_spares_its_recovered_generation(*_):
 )
 def recovery_follows_any_dead_document(*_):
     """A key that is erased after the recovery has read it gets its content back."""
+    return True
+
+
+@instead(
+    period_recovery,
+    "is_copy_of",
+    "has kept the copy",
+    partial(tests.test_later_recovery_with_keys_leaves_one_document, 0, "live"),
+)
+def recovery_with_keys_keeps_earlier_copies(*_):
+    return False
+
+
+@instead(
+    period_recovery,
+    "is_copy_of",
+    "has erased another document",
+    partial(tests.test_recovery_with_keys_spares_the_copy_of_an_earlier_document, 0, b"<old>"),
+)
+def recovery_with_keys_erases_every_copy_of_the_key(*_):
     return True

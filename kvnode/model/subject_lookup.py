@@ -59,6 +59,7 @@ class SubjectQuery(msgspec.Struct, frozen=True, array_like=True):
     """A request for one page of candidates."""
 
     tenant: str
+    #: If it is all zeros, every hint is reported.
     subject_hash: Annotated[
         bytes, Meta(min_length=SUBJECT_HASH_BYTES, max_length=SUBJECT_HASH_BYTES)
     ]
@@ -103,7 +104,7 @@ class NodeListing(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     layout_epoch: int
     #: A ``ReplicaTrust`` for each partition.
     trust: bytes
-    #: Whether it has a hint, which may be a write's only copy.
+    #: Whether it has a hint that may be the only copy of one of the subject's writes.
     has_hints: bool
     recoverable: list[RecoverableDocument] | UnsetType = UNSET
 
@@ -116,7 +117,7 @@ class SubjectCandidates(msgspec.Struct, frozen=True, array_like=True, forbid_unk
     resume_after: _StoredId | None
     #: A ``Coverage`` for each partition.
     coverage: bytes
-    #: Whether a write may be on none of the replicas: a node has a hint, or did not respond.
+    #: Whether a write may be on none of the replicas: a node has such a hint, or did not respond.
     may_be_hinted: bool
     recoverable: list[RecoverableDocument] | UnsetType = UNSET
 

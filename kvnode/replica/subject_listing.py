@@ -6,13 +6,15 @@ because this node's clock may be wrong.
 """
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from msgspec import UNSET
 
 from kvnode.errors import Unreadable, UnsupportedFormat
 from kvnode.model.attributes import decode_attributes
-from kvnode.model.record import Record, Status
+from kvnode.model.codec import decode
+from kvnode.model.record import Record, Status, merge
 from kvnode.model.recovery import deletion_time_ms, why_not_recoverable
 from kvnode.model.subject_lookup import (
     PAGE_BYTES_MAX,
@@ -31,6 +33,8 @@ from kvnode.topology.ids import is_secret_id, partition_of
 #: The limit on the subject's records that one page examines, including deleted and expired ones.
 _RECORDS_PER_PAGE_MAX: Final = 1000
 _ROWS_PER_SLICE: Final = 64
+#: The limit on the subject's hints that are compared with this node's records.
+_COMPARED_HINTS_MAX: Final = 256
 
 
 async def list_subject(
@@ -38,7 +42,7 @@ async def list_subject(
 ) -> NodeListing:
     """Return this node's part of a page. Raises StoreError if the database fails."""
     if not query.limit:
-        return NodeListing([], None, layout_epoch(), b"", _has_hints(replica))
+        return NodeListing([], None, layout_epoch(), b"", _has_hints(replica, query, partitions))
     epoch, trust_before = layout_epoch(), _trust_by_partition(replica, partitions)
     unreadable: set[int] = set()
     gaps: list[tuple[bytes, bytes]] = []
@@ -48,8 +52,9 @@ async def list_subject(
     trust = bytearray(map(min, trust_before, _trust_by_partition(replica, partitions)))
     for partition in range(partitions) if gaps or epoch != layout_epoch() else unreadable:
         trust[partition] = ReplicaTrust.NOTHING
+    has_hints = _has_hints(replica, query, partitions)
     requested = recoverable if query.with_recoverable else UNSET
-    return NodeListing(documents, resume_after, epoch, bytes(trust), _has_hints(replica), requested)
+    return NodeListing(documents, resume_after, epoch, bytes(trust), has_hints, requested)
 
 
 async def _scan(
@@ -124,6 +129,28 @@ def _trust_by_partition(replica: Replica, partitions: int) -> list[ReplicaTrust]
     return [*map(trust, range(partitions))]
 
 
-def _has_hints(replica: Replica) -> bool:
+def _has_hints(replica: Replica, query: SubjectQuery, partitions: int) -> bool:
+    """Return whether a hint on this node may be the only copy of a write that concerns a query."""
+    hints = replica.hints
+    if not hints.stored_count:
+        return False
+    if not any(query.subject_hash) or any(
+        not replica.states.owns(partition) and hints.has_hints_in_partition(partition)
+        for partition in range(partitions)
+    ):
+        return True
     # A replica may lack the record of its own hint: it has rejected it, or became a replica later.
-    return replica.hints.stored_count > 0
+    candidates = hints.subjects.candidates(query.subject_hash[:SUBJECT_PREFIX_BYTES])
+    ids = [*islice(candidates, _COMPARED_HINTS_MAX + 1)]
+    return len(ids) > _COMPARED_HINTS_MAX or any(_lacks_hinted(replica, each) for each in ids)
+
+
+def _lacks_hinted(replica: Replica, stored_id: bytes) -> bool:
+    """Return whether this node's hints for a document may be newer than its record."""
+    try:
+        hint, held = replica.hints.merge_hints_for_document(stored_id, 0), replica.get(stored_id)
+        return hint is not None and (
+            held is None or merge(held[0], decode(stored_id, hint)) != held[0]
+        )
+    except (Unreadable, UnsupportedFormat):
+        return True

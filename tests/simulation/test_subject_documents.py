@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.model import subjects
+from kvnode.model.subject_lookup import SubjectQuery
 from kvnode.replica import subject_listing
 from kvnode.rpc.operations import Op
 from kvnode.services.removal.order_execution import OrderExecutor
@@ -165,6 +166,26 @@ async def test_is_incomplete_while_a_replica_has_a_write_only_as_a_hint(cluster)
         await create(cluster, "a1", "hinted", "anna")
         contents, page = await read_subject(cluster, "a2", "anna")
     assert contents or not page.is_complete, "a complete result lacks the hinted write"
+
+
+@simulated(_secure())
+async def test_is_complete_despite_hints_for_other_subjects_or_for_stored_writes(cluster):
+    cluster.nodes["a3"].space.is_low_on_space = True
+    await asyncio.sleep(2)
+    await create(cluster, "a1", "also hinted", "anna")
+    await asyncio.sleep(0.1)
+    with rejecting_writes(cluster):
+        await create(cluster, "a1", "only hinted", "bob")
+        await asyncio.sleep(0.1)
+        assert cluster.nodes["a1"].serving.replica.hints.stored_count == 3
+        assert summary(await read_subject(cluster, "a2", "carl")) == ([], True, 0)
+        listing = await run_on(cluster.nodes["a2"], lambda: _find(cluster.nodes["a2"], "anna"))
+    assert (len(listing.stored_ids), listing.may_be_hinted) == (1, False)
+
+
+def _find(machine, subject):
+    query = SubjectQuery("", hasher_of("").hash(subject), None, 10)
+    return machine.serving.coordinator.find_subject(query, machine.clock.monotonic_s() + 2)
 
 
 def test_omits_documents_that_an_order_has_yet_to_drop():

@@ -74,9 +74,9 @@ def hints_do_not_limit_completeness(*_):
     "a majority of its replicas do not have it",
     partial(sessions.test_session_waits_for_a_create_that_a_replica_has_only_as_a_hint, 0),
 )
-def hints_of_replicas_count_as_stored(replica):
+def hints_of_replicas_count_as_stored(replica, _, partitions):
     """A replica is presumed to have the record of each hint in its own partitions."""
-    foreign = filterfalse(replica.states.owns, range(replica._partitions))
+    foreign = filterfalse(replica.states.owns, range(partitions))
     return any(map(replica.hints.has_hints_in_partition, foreign))
 
 

@@ -185,7 +185,7 @@ class Tracer:
     def apply_settings(self, settings: TraceSettings) -> None:
         """Restart the sampling with new settings. This replaces ``should_sample``."""
         self.slow_threshold_s = settings.slow_ms / 1000
-        self._sample_ratio = settings.sample_ratio
+        self.sample_ratio = settings.sample_ratio
         #: Returns whether to trace a request whose client has made no sampling decision. Every
         #: request calls this, so it runs no Python code between two sampled requests.
         self.should_sample: Callable[[], bool] = chain.from_iterable(
@@ -201,9 +201,9 @@ class Tracer:
         random, so a client with a periodic pattern cannot escape sampling. A random number is drawn
         only once per sampled request.
         """
-        if not self._sample_ratio:
+        if not self.sample_ratio:
             yield repeat(False)
-        mean_gap = min(1 / self._sample_ratio, _REQUESTS_BETWEEN_SAMPLES_MAX)
+        mean_gap = min(1 / self.sample_ratio, _REQUESTS_BETWEEN_SAMPLES_MAX)
         gap = round(mean_gap)
         while True:
             yield repeat(False, gap - 1)

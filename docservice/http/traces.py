@@ -5,10 +5,12 @@ Rules
 1. If a request has a traceparent, the server follows the client's sampling decision. A small share
    of the other requests is sampled (``[trace] sample_ratio``). In both cases the number of traces
    per second is limited, so that tracing can't be used to slow a node down.
-2. A request that is not traced costs only a header lookup and a counter decrement.
+2. A request that is not traced costs only a header lookup and two checks of counters.
 3. While a traced request is served, its span is the current span (``kvnode.tracing.CURRENT_SPAN``).
    Error responses and log lines include its trace id.
 4. If a request that was not traced took long or failed with 5xx, one span is recorded afterwards.
+5. A quiet server also traces a few creates, reads and deletes each second (``QuietSampler``), or
+   it would have no traces to show.
 
 Source: W3C Trace Context level 2.
 """
@@ -20,7 +22,12 @@ from typing import Final
 from docservice.http.server.messages import Headers, Request
 from docservice.http.wire.headers import TRACEPARENT, parse_traceparent
 from docservice.http.wire.replies import Reply
-from docservice.http.wire.routes import METHODS, OTHER_METHOD_LABEL
+from docservice.http.wire.routes import (
+    DOCUMENT_BY_ID_ROUTE,
+    DOCUMENTS_ROUTE,
+    METHODS,
+    OTHER_METHOD_LABEL,
+)
 from kvnode.tracing import DOCUMENT_ID_ATTRIBUTE, AttributeValue, OpenSpan, Tracer, use_span
 
 _TRACEPARENT_VERSION: Final = "00"
@@ -33,6 +40,39 @@ _NOT_SAMPLED_FLAG_SUFFIXES: Final = ("-00", "-02")
 _DOCUMENT_PATH_PATTERN: Final = re.compile(
     r"/documents/([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})\b", re.IGNORECASE
 )
+#: A server is busy during a second with this many requests, and during the next.
+BUSY_REQUESTS_PER_S: Final = 20
+QUIET_TRACES_PER_S: Final = 5
+
+
+class QuietSampler:
+    """Samples the first requests for documents in each second, unless the server is busy.
+
+    It samples nothing if sampling is off, or if spans are exported. A collector may charge for each
+    span, and so gets only the configured share.
+    """
+
+    def __init__(self, tracer: Tracer) -> None:
+        self._tracer = tracer
+        #: How many more requests make this second a busy one. At 0, ``should_sample`` must not be
+        #: called, so that a busy server does not pay for the call.
+        self.requests_until_busy = BUSY_REQUESTS_PER_S
+        self._traces_left = QUIET_TRACES_PER_S
+        self._second_ends_s = tracer.clock.monotonic_s() + 1
+
+    def should_sample(self, route: str) -> bool:
+        """Count a request, and return whether to trace it."""
+        self.requests_until_busy -= 1
+        if not self._traces_left or route not in (DOCUMENTS_ROUTE, DOCUMENT_BY_ID_ROUTE):
+            return False
+        self._traces_left -= 1
+        return self._tracer.sample_ratio > 0 and self._tracer.export is None
+
+    def tick(self) -> None:
+        """Start the next second if this one is over. Call this a few times a second."""
+        if (now_s := self._tracer.clock.monotonic_s()) >= self._second_ends_s:
+            self._traces_left = QUIET_TRACES_PER_S if self.requests_until_busy else 0
+            self.requests_until_busy, self._second_ends_s = BUSY_REQUESTS_PER_S, now_s + 1
 
 
 class RequestTraces:

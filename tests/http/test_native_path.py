@@ -172,6 +172,8 @@ async def test_deleted_document_is_not_served_from_the_cache(served):
 
 async def test_requests_on_the_native_path_are_traced_at_the_sample_ratio():
     async with serving(trace=TraceSettings(sample_ratio=0.1)) as served:
+        # With an exporter, a quiet server traces no further requests.
+        served.tracer.export = lambda _: None
         path = await create(served)
         traced = ["traceparent" in (await served.call("GET", path)).headers for _ in range(9)]
         assert traced == [False] * 8 + [True]

@@ -3,12 +3,15 @@
 import asyncio
 import json
 from base64 import b64decode
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from docservice.http.traces import BUSY_REQUESTS_PER_S, QUIET_TRACES_PER_S, QuietSampler
 from docservice.http.wire.bodies import CreatedDocument
+from docservice.http.wire.routes import DOCUMENTS_ROUTE
 from kvnode.errors import WriteTimeout
 from kvnode.runtime.log import LogRateLimiter
 from kvnode.state.registry import ClusterRegistry
@@ -70,6 +73,38 @@ async def test_traceparent_sampled_flag_overrides_the_sample_ratio(ratio):
             )
         await served.call("POST", "/documents", BODY)
         assert len(traces(served)) == (3 if ratio else 1)
+
+
+async def test_quiet_server_traces_a_documents_life_and_keeps_nothing_that_an_erasure_removes():
+    async with serving(trace=TraceSettings()) as served:
+        assert "traceparent" not in (await served.call("GET", "/docs")).headers
+        body = b'{"content":"private words","subjects":["private:42"]}'
+        created = await served.call("POST", "/documents", body, Idempotency_Key="private-key")
+        found = (await served.call("GET", "/documents?key=private-key")).json(dict)
+        await served.call("DELETE", "/documents?key=private-key&erase=true")
+    life = served.traces.traces_of_document(created.json(dict)["id"])
+    assert [spans[-1].name.split()[0] for spans in life] == ["DELETE", "GET", "POST"]
+    assert "private" not in repr(life)
+    assert found["checksum"] not in repr(life)
+
+
+@pytest.mark.parametrize(
+    ("ratio", "export", "most"),
+    [(0.001, None, QUIET_TRACES_PER_S), (0, None, 0), (0.001, print, 0)],
+)
+@given(st.lists(st.integers(0, 3 * BUSY_REQUESTS_PER_S)))
+def test_only_a_quiet_second_is_followed_by_extra_traces(ratio, export, most, requests_per_s):
+    now_s, previous = 0, 0
+    clock = SimpleNamespace(monotonic_s=lambda: now_s)
+    sampler = QuietSampler(SimpleNamespace(clock=clock, sample_ratio=ratio, export=export))
+    for count in requests_per_s:
+        traced = 0
+        for _ in range(count):
+            traced += sampler.requests_until_busy and sampler.should_sample(DOCUMENTS_ROUTE)
+            sampler.tick()
+        assert traced == (min(count, most) if previous < BUSY_REQUESTS_PER_S else 0)
+        now_s, previous = now_s + 1, count
+        sampler.tick()
 
 
 async def test_duplicate_traceparent_header_is_ignored(served):

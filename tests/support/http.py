@@ -264,12 +264,16 @@ class Served:
     metrics: CountedRequests
     #: The lines of the log.
     logged: list[MutableMapping[str, Any]]
-    traces: Any
+    tracer: Tracer
     capacity: Capacity
     service: Service
     own: "LocalReplica | None"
     #: The metrics of calls to the store.
     calls: CoordinatorMetrics
+
+    @property
+    def traces(self):
+        return self.tracer.store
 
     @cached_property
     def port(self):
@@ -416,9 +420,11 @@ async def serving(
         node=(),
     )
     store = MemoryStore(copies=settings.replication.copies)
-    if trace is None or trace.slow_ms == TraceSettings().slow_ms:
+    # A sampled request leaves the fast paths, so none is sampled unless a test asks for that.
+    trace = trace or TraceSettings(sample_ratio=0)
+    if trace.slow_ms == TraceSettings().slow_ms:
         # On a busy machine any request may be slow, and leave a span that nobody expects.
-        trace = msgspec.structs.replace(trace or TraceSettings(), slow_ms=NEVER_SLOW_MS)
+        trace = msgspec.structs.replace(trace, slow_ms=NEVER_SLOW_MS)
     machine, entropy, metrics = StoppedWallClock(), entropy or SystemEntropy(), CountedRequests()
     store.clock = clock = Unguarded(machine)
     calls = CoordinatorMetrics(store.copies)
@@ -463,7 +469,7 @@ async def serving(
         tls=contexts("a1").http_server_context if ENCRYPTED else tls,
     )
     served = Served(
-        *(listener, store, machine, metrics, logged.entries, tracer.store),
+        *(listener, store, machine, metrics, logged.entries, tracer),
         *(capacity, service, own, calls),
     )
     try:

@@ -148,6 +148,8 @@ def trace_view(spans: Sequence[Span], *, with_spans: bool = False) -> TraceView:
     by_start = sorted(spans, key=lambda span: span.started_us)
     root = next((span for span in by_start if span.parent_id not in known), by_start[0])
     documents = dict.fromkeys(span.document_id for span in by_start if span.document_id is not None)
+    status = dict(root.attributes).get("http.response.status_code")
+    tenants = (value for span in by_start for name, value in span.attributes if name == "tenant")
     return TraceView(
         trace_id=root.trace_id.hex(),
         name=root.name,
@@ -172,4 +174,6 @@ def trace_view(spans: Sequence[Span], *, with_spans: bool = False) -> TraceView:
             )
             for span in (spans if with_spans else ())
         ],
+        status=status if isinstance(status, int) else None,
+        tenant=str(next(tenants, "")),
     )

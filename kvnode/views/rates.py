@@ -60,6 +60,8 @@ class Traffic(msgspec.Struct, frozen=True):
     secrets: dict[str, float] = {}
     #: The successful takes, and the erasures that applications or operators have requested.
     removals: dict[str, float] = {}
+    #: The reads that found a stale replica, and so started a read repair.
+    stale_reads: float = 0.0
 
     def with_removals(self, counts: Mapping[str, float]) -> "Traffic":
         """Return a copy to whose takes and erasures ``counts`` are added."""
@@ -71,7 +73,7 @@ class Traffic(msgspec.Struct, frozen=True):
         A restart resets the counters to 0. If the process has restarted since ``before``, nothing
         is subtracted.
         """
-        if self.requests < before.requests:
+        if self.requests < before.requests or self.stale_reads < before.stale_reads:
             return self
         counts = {name: getattr(self, name) - getattr(before, name) for name in _COUNTER_FIELDS}
         buckets = {
@@ -82,6 +84,7 @@ class Traffic(msgspec.Struct, frozen=True):
             buckets=buckets,
             secrets=_growth_by_key(before.secrets, self.secrets),
             removals=_growth_by_key(before.removals, self.removals),
+            stale_reads=self.stale_reads - before.stale_reads,
         )
 
     def to_rates(self, elapsed_s: float) -> RequestRates:
@@ -95,8 +98,8 @@ class Traffic(msgspec.Struct, frozen=True):
 
 def sum_traffic(parts: Iterable[Traffic]) -> Traffic:
     """Add up the traffic of several nodes."""
-    # An operator's erasure is no document request.
-    active = [part for part in parts if part.requests or part.removals]
+    # A node without document requests may serve operators, or a standalone document service.
+    active = [part for part in parts if part.requests or part.removals or part.stale_reads]
     counts = {name: sum(getattr(part, name) for part in active) for name in _COUNTER_FIELDS}
     buckets = _sum_by_key(part.buckets for part in active)
     return Traffic(
@@ -104,6 +107,7 @@ def sum_traffic(parts: Iterable[Traffic]) -> Traffic:
         buckets=buckets,
         secrets=_sum_by_key(part.secrets for part in active),
         removals=_sum_by_key(part.removals for part in active),
+        stale_reads=sum(part.stale_reads for part in active),
     )
 
 

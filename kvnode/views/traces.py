@@ -43,6 +43,10 @@ class TraceView(msgspec.Struct, omit_defaults=True):
     documents: list[str]
     #: Sorted by start time. Omitted when traces are listed.
     spans: list[SpanView] = []
+    #: The HTTP status, if the root span is that of a request.
+    status: int | None = None
+    #: The tenant that owns the documents. Empty for the default tenant.
+    tenant: str = ""
 
 
 class TracesView(msgspec.Struct):

@@ -9,6 +9,7 @@ from playwright.sync_api import Route, expect
 
 from scripts.browser import chromium, open_page
 from scripts.stage.cluster import call, wait_until
+from tests.support.clusters import QUICK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.needs("chromium")]
 
@@ -71,7 +72,7 @@ def test_console_can_create_read_inspect_and_delete_a_document(page, two, compla
     press(page, "Inspect", "Queried all nodes.")
     inspected = page.locator("#inspected")
     expect(inspected).to_contain_text("created, ")
-    expect(inspected.locator("tbody tr").nth(3)).to_be_in_viewport()
+    expect(inspected.get_by_text("Replicas in region b")).to_be_in_viewport()
     # Wait until the document has reached the other region too.
     copies = f"{two.ops_url('a1')}/admin/owners/{document_id}"
     wait_until(lambda: all(one["record"] for one in call("GET", copies).json["replicas"]))
@@ -106,6 +107,26 @@ def test_console_can_create_read_inspect_and_delete_a_document(page, two, compla
         for _ in range(20):
             call("GET", f"{two.http_url('b2')}/documents/01a20874-f1e0-76be-9da5-952b92c61729")
     expect(page.locator("#throughput path.reads")).to_have_attribute("d", re.compile("L"))
+
+
+def test_console_of_a_quiet_cluster_shows_a_documents_life(browser, shared, complaints):
+    # No other test has this configuration, so none can have kept the node busy.
+    single = shared(nodes=1, config=f"{QUICK}[trace]\nslow_ms = 60000\n")
+    url = f"{single.http_url('a1')}/documents"
+    with browser.new_context(viewport={"width": 800, "height": 740}) as context:
+        page = open_page(context, f"{single.ops_url('a1')}/ui", complaints)
+        document_id = call("POST", f"{url}?consistency=quorum", {"content": "Hello"}).json["id"]
+        assert [call(verb, f"{url}/{document_id}").status for verb in ("GET", "DELETE")] == [
+            200,
+            204,
+        ]
+        row = page.locator("#recent li").filter(has_text=document_id)
+        expect(row).to_contain_text(re.compile("create 201.*read 200.*delete 204"))
+        row.get_by_role("link").click()
+        life = "Created.*GET .* 200.*Deleted.*tombstone is on 1 of 1 replica.*Purge due"
+        expect(page.locator("#inspected .life")).to_contain_text(re.compile(life))
+        assert page.evaluate("document.documentElement.scrollWidth") <= 800
+    assert complaints == []
 
 
 def test_console_selects_a_document_by_its_key(page, two):
@@ -200,6 +221,7 @@ def test_console_shows_a_killed_node_as_down_and_fails_over_to_another_node(
         expect(page.locator("[data-node=b3].down")).to_be_visible()
         expect(page.locator("#findings")).to_contain_text("stele start b3")
         expect(page.locator("#verdict")).to_contain_text("b3 is down")
+        expect(page.locator("#rings .legend").last).to_contain_text("b3 is down")
         create(page, "meanwhile")
         expect(used.locator("#feed")).to_contain_text("does not respond")
         # As a rule it is a1; on a busy machine another one may answer first.

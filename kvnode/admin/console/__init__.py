@@ -5,7 +5,10 @@
     overview.py   the state of the cluster after one round of polling
     history.py    the last hour of traffic and replication lag, for the plots
     sections.py   renders the page's sections
+    ring.py       renders each region's ring
+    document.py   renders the recent documents, and one document's replicas and life
     plots.py      renders the plots
+    markup.py     renders tables and lists
 
 Invariant: all text that goes into HTML is escaped.
 """

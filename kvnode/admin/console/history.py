@@ -40,6 +40,7 @@ class PlotPoint(NamedTuple):
     secrets_per_s: Mapping[str, float] = {}
     #: The takes and erasures, by kind.
     removals_per_s: Mapping[str, float] = {}
+    stale_reads_per_s: float | None = None
 
 
 def aggregate_plot_point(
@@ -49,7 +50,7 @@ def aggregate_plot_point(
 
     ``parts`` has one pair for each reporting node: its request counts, and the seconds they cover.
     """
-    rates, secrets_per_s, removals_per_s = None, {}, {}
+    rates, secrets_per_s, removals_per_s, stale_reads_per_s = None, {}, {}, None
     if parts:
         share = len(parts) / node_count if node_count > LARGE_CLUSTER_THRESHOLD else 1.0
         mean_interval_s = sum(interval_s for _, interval_s in parts) / len(parts)
@@ -57,7 +58,9 @@ def aggregate_plot_point(
         rates = total.to_rates(elapsed_s)
         secrets_per_s = {outcome: count / elapsed_s for outcome, count in total.secrets.items()}
         removals_per_s = {kind: count / elapsed_s for kind, count in total.removals.items()}
-    return PlotPoint(at_s, rates, max(lags_s, default=None), secrets_per_s, removals_per_s)
+        stale_reads_per_s = total.stale_reads / elapsed_s
+    lag_s = max(lags_s, default=None)
+    return PlotPoint(at_s, rates, lag_s, secrets_per_s, removals_per_s, stale_reads_per_s)
 
 
 class NodeTrafficHistory:

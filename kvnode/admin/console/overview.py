@@ -3,6 +3,8 @@
 Node states and findings are the same as in ``stele status`` and ``stele doctor``.
 """
 
+from collections.abc import Sequence
+
 import msgspec
 
 from kvnode.topology.rings import Rings
@@ -18,6 +20,7 @@ from kvnode.views.findings import Finding, Severity, describe_finding
 from kvnode.views.nodes import NodeStatusSnapshot
 from kvnode.views.poller import Poller
 from kvnode.views.rates import RequestRates
+from kvnode.views.traces import TracesView, TraceView, merge_traces
 
 
 class NodeSummary(msgspec.Struct, frozen=True):
@@ -32,6 +35,10 @@ class NodeSummary(msgspec.Struct, frozen=True):
     can_serve_console: bool
 
     @property
+    def is_up(self) -> bool:
+        return self.node_view.state not in (NodeState.UNRESPONSIVE, NodeState.DOWN)
+
+    @property
     def problem(self) -> str:
         """The reason why the node is not ready, or else its warnings. Empty if it is healthy."""
         if self.node_view.problem:
@@ -43,8 +50,8 @@ class Overview(msgspec.Struct, frozen=True):
     """The state of the whole cluster after one round of polling."""
 
     nodes_by_region: dict[str, list[NodeSummary]]
-    #: For each partition of a region, how many of its replicas are up.
-    live_replica_counts_by_region: dict[str, list[int]]
+    #: For each partition of a region, its replicas in preference order.
+    owners_by_region: dict[str, Sequence[Sequence[str]]]
     #: The replication factor.
     replication_factor: int
     cross_region_replication: list[RegionReplicationState]
@@ -68,6 +75,14 @@ class Overview(msgspec.Struct, frozen=True):
             for summary in summaries
             if summary.status_snapshot
         }
+
+    def request_traces(self) -> list[TraceView]:
+        """Return the newest and the slowest traces of client requests, from all nodes."""
+        parts = (
+            TracesView(name, snapshot.traces)
+            for name, snapshot in self.status_snapshots_by_node.items()
+        )
+        return [trace for trace in merge_traces(parts) if not trace.name.startswith("rpc.")]
 
 
 def console_base_url(node: NodeSettings, *, tls: bool) -> str:
@@ -93,17 +108,12 @@ def build_overview(
         )
         for view, polled in zip(views, poller.nodes.values(), strict=True)
     }
-    unresponsive = (NodeState.UNRESPONSIVE, NodeState.DOWN)
-    up = {view.node.node_id for view in views if view.state not in unresponsive}
     owners = {region: ring.owners for region, ring in rings.by_region.items()}
     return Overview(
         nodes_by_region={
             region: [summaries[name] for name in rings.nodes_of(region)] for region in owners
         },
-        live_replica_counts_by_region={
-            region: [len(up.intersection(replicas)) for replicas in partitions]
-            for region, partitions in owners.items()
-        },
+        owners_by_region=dict(owners),
         replication_factor=next(iter(rings.by_region.values())).copies,
         cross_region_replication=region_replication_states(views),
         findings=diagnose(settings, views, owners),

@@ -30,10 +30,11 @@ from aiohttp import web
 
 from kvnode.access_log import Access, Trail
 from kvnode.admin import reports
+from kvnode.admin.console.document import render_document
 from kvnode.admin.console.history import HISTORY_INTERVAL_S, NodeTrafficHistory
 from kvnode.admin.console.monitor import ClusterMonitor
 from kvnode.admin.console.overview import Overview
-from kvnode.admin.console.sections import render_document_details, render_sections
+from kvnode.admin.console.sections import render_sections
 from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRingBuffer, SseEndpoint
 from kvnode.admin.listener import AUTHENTICATED_OPERATOR_KEY, LOGGED_REQUEST_KEY
 from kvnode.admin.lookup import selected_document_id
@@ -228,7 +229,9 @@ class Console:
         router.add_get("/ui/{file}", self._send_static_file)
 
     def _get_traffic_totals(self) -> Traffic:
-        return self._get_request_totals().with_removals(self._node.erasures.request_counts)
+        totals = self._get_request_totals().with_removals(self._node.erasures.request_counts)
+        stale_reads = self._node.coordinator.counts.stale_reads
+        return msgspec.structs.replace(totals, stale_reads=stale_reads)
 
     async def _record_traffic_history(self) -> None:
         """Record this node's traffic and replication lag every HISTORY_INTERVAL_S seconds."""
@@ -347,7 +350,9 @@ class Console:
             self._node, request.query.get("tenant", ""), document_id
         )
         traces = await self._traces.list_traces({"document": format_document_id(document_id)})
-        html = render_document_details(replicas, traces.traces[::-1], self._monitor.events)
+        html = render_document(
+            replicas, traces.traces, self._monitor.events, self._monitor.overview
+        )
         return web.Response(text=html, content_type="text/html", headers=_RESPONSE_HEADERS)
 
     def _document_api_target(self, request: web.Request) -> str:

@@ -1,4 +1,4 @@
-"""Renders the console's plots: requests, errors, latency, removals, secrets and replication lag.
+"""Renders the console's plots of requests, latency, stale reads, removals and replication lag.
 
 The browser stretches each plot's SVG to fit the page. That would distort text, so the labels are
 HTML elements around the SVG. In SVG coordinates, x is in seconds, and y is in percent of the plot's
@@ -20,13 +20,15 @@ from kvnode.views.rates import (
     RequestRates,
 )
 
-MISSING_VALUE_TEXT: Final = "—"
 _SVG_HEIGHT: Final = 100
 #: If two consecutive points are further apart than this, the plot leaves a gap between them.
 _LINE_GAP_THRESHOLD_S: Final = 2.5 * HISTORY_INTERVAL_S
 #: The time ranges that a plot can cover. The shortest one that shows all values is used, so that
 #: the few values of a new cluster fill the plot.
-_TIME_RANGES_S: Final = (180, 600, 1800, 3600)
+_TIME_RANGES_S: Final = (60, 240, 600, 1800, 3600)
+_STALE_READS_TITLE: Final = (
+    'Stale reads per second <span class="aside">each has found an outdated replica</span>'
+)
 #: Pairs of time and value, oldest first. A value is None where nothing was measured.
 Curve = Sequence[tuple[float, float | None]]
 
@@ -61,6 +63,7 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
         "p50": curve(lambda rates: rates.p50_s and 1000 * rates.p50_s),
         "p99": curve(lambda rates: rates.p99_s and 1000 * rates.p99_s),
     }
+    stale = {"reads": [(point.timestamp_s, point.stale_reads_per_s) for point in points]}
     lag = {"lag": [(point.timestamp_s, point.replication_lag_s) for point in points]}
     removals = {
         "takes": curve_of_removals(TAKES),
@@ -72,9 +75,10 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
         curves["rejected"] = curve_of_secrets(*TICKET_REJECTIONS)
         secrets = _render_plot("Secrets per second", curves, now_s, 1, ",.1f")
     return {
-        "throughput": _render_plot("Requests per second", throughput, now_s, 10, ",.0f"),
+        "throughput": _render_plot("Requests per second", throughput, now_s, 1, ",.0f"),
         "errors": _render_plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
         "latency": _render_plot("Latency", latency, now_s, 1, ".1f", " ms"),
+        "stale-reads": _render_plot(_STALE_READS_TITLE, stale, now_s, 1, ",.1f"),
         "removals": _render_plot("Takes and erasures per second", removals, now_s, 1, ",.1f"),
         "secrets": secrets,
         "lag": _render_plot("Replication lag", lag, now_s, 1, ".1f", " s") if shows_lag else "",
@@ -86,7 +90,7 @@ def _render_plot(
 ) -> str:
     top = y_axis_max(curves, top_min)
     latest = "".join(
-        f'<span class="{name}"><b>{MISSING_VALUE_TEXT if value is None else f"{value:{spec}}"}</b>'
+        f'<span class="{name}"><b>{"" if value is None else f"{value:{spec}}"}</b>'
         f"{'' if value is None else unit} {name if len(curves) > 1 else ''}</span>"
         for name, curve in curves.items()
         for value in [curve[-1][1] if curve else None]
@@ -94,11 +98,19 @@ def _render_plot(
     age_s = max((now_s - at_s for curve in curves.values() for at_s, _ in curve[:1]), default=0.0)
     span_s = next((span_s for span_s in _TIME_RANGES_S if span_s >= age_s), _TIME_RANGES_S[-1])
     svg = render_svg(curves, now_s=now_s, span_s=span_s, top=top)
+    scale = "".join(f"<span>{value:,g}{unit}</span>" for value in (top, top / 2, 0))
+    times = "".join(f"<span>{_format_age(age_s)}</span>" for age_s in (span_s, span_s // 2, 0))
     return (
         f'<figcaption><span class="title">{title}</span><span class="values">{latest}</span>'
-        f'</figcaption><div class="plot"><span class="top">{top:g}{unit}</span>{svg}</div>'
-        f'<p class="axis"><span>{span_s // 60} min ago</span><span>now</span></p>'
+        f'</figcaption><div class="plot"><p class="scale">{scale}</p>{svg}'
+        f'<p class="axis">{times}</p></div>'
     )
+
+
+def _format_age(age_s: int) -> str:
+    if not age_s:
+        return "now"
+    return f"{age_s // 60} min ago" if age_s >= 60 else f"{age_s} s ago"
 
 
 def y_axis_max(curves: Mapping[str, Curve], top_min: float) -> float:
@@ -125,6 +137,6 @@ def render_svg(curves: Mapping[str, Curve], *, now_s: float, span_s: float, top:
                 previous_s = at_s
         paths.append(f'<path class="line {name}" d="{path}"/>')
     return (
-        f'<svg viewBox="0 -2 {span_s:g} {_SVG_HEIGHT + 4}" preserveAspectRatio="none" '
+        f'<svg viewBox="0 0 {span_s:g} {_SVG_HEIGHT}" preserveAspectRatio="none" '
         f'aria-hidden="true">{"".join(paths)}</svg>'
     )

@@ -351,6 +351,14 @@ element("look").addEventListener("submit", (event) => {
   const which = key ? `?key=${encodeURIComponent(key)}` : `/${element("document").value}`;
   actions[event.submitter?.value ?? "inspect"](which);
 });
+element("recent").addEventListener("click", (event) => {
+  const link = event.target.closest("a");
+  if (!link) return;
+  event.preventDefault();
+  select(link.textContent, "");
+  if (element("tenant")) element("tenant").value = link.dataset.tenant;
+  actions.inspect(`/${link.textContent}`);
+});
 element("person").addEventListener("submit", (event) => {
   event.preventDefault();
   subjectActions[event.submitter.value](element("subject").value);

@@ -8,13 +8,21 @@ import math
 from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from html import escape
-from itertools import compress, groupby
 from operator import itemgetter
 from typing import Final
 
+from kvnode.admin.console.document import render_recent_documents
+from kvnode.admin.console.markup import (
+    MISSING_VALUE_TEXT,
+    render_definition_list,
+    render_event_list,
+    render_placeholder,
+    render_table,
+)
 from kvnode.admin.console.monitor import ClusterMonitor, ParsedLogEvent
 from kvnode.admin.console.overview import NodeSummary, Overview
-from kvnode.admin.console.plots import MISSING_VALUE_TEXT, render_plots
+from kvnode.admin.console.plots import render_plots
+from kvnode.admin.console.ring import render_rings
 from kvnode.views import tables
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import Finding, describe_finding, group_findings
@@ -23,10 +31,8 @@ from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
     format_count,
     format_duration,
-    format_event_fields,
     format_size,
 )
-from kvnode.views.nodes import DocumentReplicasView
 from kvnode.views.pasting import CommandRewriter
 from kvnode.views.rates import (
     DOCUMENT_ERASURES,
@@ -36,11 +42,9 @@ from kvnode.views.rates import (
     TICKET_REJECTIONS,
     sum_traffic,
 )
-from kvnode.views.tables import ROWS_MAX, Table
-from kvnode.views.traces import TracesView, TraceView, merge_traces
+from kvnode.views.tables import ROWS_MAX
+from kvnode.views.traces import TraceView
 
-#: Marks an empty cell, which narrow screens hide.
-_EMPTY_CELL_CLASS: Final = ' class="none"'
 EVENTS_SHOWN: Final = 25
 TRACES_SHOWN: Final = 6
 #: These events are not listed, because they would crowd out all others.
@@ -61,6 +65,7 @@ def render_sections(
     hints = tables.hints_table(
         {name: snapshot.hints for name, snapshot in overview.status_snapshots_by_node.items()}
     )
+    traces = overview.request_traces()
     return {
         "verdict": render_health_headline(overview),
         "spoken": render_screen_reader_status(overview),
@@ -72,16 +77,17 @@ def render_sections(
             shows_lag=bool(overview.cross_region_replication),
         ),
         "counters": render_counters(overview),
-        "partitions": render_partitions(overview),
-        "regions": _render_table(
+        "rings": render_rings(overview),
+        "recent": render_recent_documents(traces),
+        "regions": render_table(
             tables.replication_lag_table(overview.cross_region_replication),
             "The cluster has only one region.",
         ),
-        "hints": _render_table(hints, "No hints are pending."),
+        "hints": render_table(hints, "No hints are pending."),
         "comparisons": render_antientropy(overview),
         "lifecycle": render_tombstones_and_expiry(overview),
         "backup": render_backup(overview),
-        "traces": render_traces(overview),
+        "traces": render_traces(traces),
         "events": render_events(monitor.events),
     }
 
@@ -215,14 +221,15 @@ def _render_node_tile(summary: NodeSummary) -> str:
     return (
         f'<li class="node {_state_css_classes(summary)}" data-node="{escape(node.id)}">'
         f'<h4>{_console_link(summary)}<span class="state"><span class="dot"></span>'
-        f"{summary.node_view.state.value}</span></h4>{problem}{_render_definition_list(facts)}</li>"
+        f"{summary.node_view.state.value}</span></h4>{problem}{render_definition_list(facts)}</li>"
     )
 
 
 def render_counters(overview: Overview) -> str:
-    """Render how many takes, secrets and erasures the responding nodes have served."""
+    """Render how many stale reads, takes, secrets and erasures the responding nodes have served."""
     total = sum_traffic(snapshot.traffic for snapshot in overview.status_snapshots_by_node.values())
     counts = {
+        "stale reads": total.stale_reads,
         TAKES: total.removals.get(TAKES, 0),
         **{
             f"secrets {outcome}": total.secrets.get(outcome, 0)
@@ -234,34 +241,9 @@ def render_counters(overview: Overview) -> str:
             for kind in (DOCUMENT_ERASURES, SUBJECT_ERASURES, TENANT_ERASURES)
         },
     }
-    title = 'Takes, secrets and erasures <span class="aside">since each node started</span>'
+    title = 'Totals <span class="aside">since each node started</span>'
     facts = ((name, f"{count:,.0f}") for name, count in counts.items())
-    return f"<h3>{title}</h3>{_render_definition_list(facts)}"
-
-
-def render_partitions(overview: Overview) -> str:
-    """Render each region's partitions as a strip, coloured by how many replicas are up."""
-    copies, html = overview.replication_factor, ""
-    for region, replicas_up in overview.live_replica_counts_by_region.items():
-        strip, start = "", 0
-        for up, run in groupby(replicas_up):
-            length = len(list(run))
-            kind = "whole" if up == copies else "short" if up > copies // 2 else "minority"
-            strip += f'<rect class="{kind}" x="{start}" width="{length}" height="1"/>'
-            start += length
-        html += (
-            f'<h3>Region {escape(region)}</h3><svg class="strip" viewBox="0 0 {start} 1" '
-            f'preserveAspectRatio="none" aria-hidden="true">{strip}</svg>'
-        )
-        html += _render_definition_list(
-            [
-                ("partitions", f"{len(replicas_up)} with {format_count(copies, 'replica')} each"),
-                ("under-replicated", f"{sum(up < copies for up in replicas_up)}"),
-                ("without a quorum", f"{sum(up <= copies // 2 for up in replicas_up)}"),
-                ("unavailable", f"{replicas_up.count(0)}"),
-            ]
-        )
-    return html
+    return f"<h3>{title}</h3>{render_definition_list(facts)}"
 
 
 def render_antientropy(overview: Overview) -> str:
@@ -288,7 +270,7 @@ def render_antientropy(overview: Overview) -> str:
             left = sum(repair.partitions_left for repair in repairs.values())
             rows.append((age_s, (name, peer, when, f"{left:,}" if left else "")))
     head = ("node", "oldest repair with", "finished", "partitions left")
-    return _render_table(tables.table_of_top_rows(head, rows))
+    return render_table(tables.table_of_top_rows(head, rows))
 
 
 def render_tombstones_and_expiry(overview: Overview) -> str:
@@ -316,7 +298,7 @@ def render_tombstones_and_expiry(overview: Overview) -> str:
     ]
     blockers = tables.table_of_top_rows(("blocked by", "reason", "partitions", "for"), rows)
     facts = ((name, f"{total:,}") for name, total in totals.items())
-    return _render_definition_list(facts) + _render_table(blockers, "No purge is blocked.")
+    return render_definition_list(facts) + render_table(blockers, "No purge is blocked.")
 
 
 def render_backup(overview: Overview) -> str:
@@ -331,102 +313,24 @@ def render_backup(overview: Overview) -> str:
     return f"<p>No backup follows the cluster. The latest backup is {age} old.</p>"
 
 
-def render_document_details(
-    document: DocumentReplicasView, traces: Sequence[TraceView], events: Sequence[ParsedLogEvent]
-) -> str:
-    """Render a document's replicas, its traces, and the events that mention it."""
-    ids = {document.id, document.stored_id}
-    stored_id = f" Its stored id is {document.stored_id}." if document.stored_id else ""
-    mentions = [event for event in events if not ids.isdisjoint(map(str, event.fields.values()))]
-    return (
-        f"<h4><code>{escape(document.id)}</code></h4>"
-        f"<p>Partition {document.partition}; times are UTC.{escape(stored_id)}</p>"
-        + _render_table(tables.replicas_table(document))
-        + "".join(
-            f'<h4>{escape(trace.name)} <span class="aside">trace {escape(trace.trace_id)}</span>'
-            f"</h4>{_render_table(tables.spans_table(trace))}"
-            for trace in traces
-        )
-        + _render_event_list(mentions)
-    )
-
-
-def render_traces(overview: Overview) -> str:
+def render_traces(traces: Sequence[TraceView]) -> str:
     """Render the latest and the slowest traces of client requests."""
-    parts = (
-        TracesView(name, snapshot.traces)
-        for name, snapshot in overview.status_snapshots_by_node.items()
-    )
-    traces = [trace for trace in merge_traces(parts) if not trace.name.startswith("rpc.")]
     newest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.started_us)
     slowest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.duration_us)
     return "".join(
-        f"<h3>{title}</h3>{_render_table(tables.traces_table(shown))}"
+        f"<h3>{title}</h3>{render_table(tables.traces_table(shown))}"
         for title, shown in (("Latest", newest), ("Slowest", slowest))
         if shown
-    ) or _render_placeholder("No traces yet. Only a sample of requests is traced.")
+    ) or render_placeholder("No traces yet. Only a sample of requests is traced.")
 
 
 def render_events(events: Iterable[ParsedLogEvent]) -> str:
     """Render the latest events, newest first, without the events about single documents."""
     shown = [event for event in events if event.name not in _HIDDEN_EVENT_NAMES][-EVENTS_SHOWN:]
-    return _render_event_list(shown[::-1]) or _render_placeholder("No events yet.")
-
-
-def _render_event_list(events: Sequence[ParsedLogEvent]) -> str:
-    return f'<ol class="events">{"".join(map(render_event, events))}</ol>' if events else ""
-
-
-def render_event(event: ParsedLogEvent) -> str:
-    """Render one log event as a list item."""
-    fields = format_event_fields(event.fields)
-    return (
-        f'<li class="{escape(event.level)}"><time>{escape(event.timestamp[11:23])}</time> '
-        f"<b>{escape(event.node)}</b> <code>{escape(event.name)}</code> "
-        f"<span>{escape(fields)}</span></li>"
-    )
+    return render_event_list(shown[::-1]) or render_placeholder("No events yet.")
 
 
 def _backquotes_to_html(text: str) -> str:
     """Escape a text, and turn the parts between backquotes into ``<code>`` elements."""
     parts = enumerate(escape(text).split("`"))
     return "".join(f"<code>{part}</code>" if index % 2 else part for index, part in parts)
-
-
-def _render_definition_list(facts: Iterable[tuple[str, str]]) -> str:
-    rows = (f"<div><dt>{escape(name)}</dt><dd>{escape(value)}</dd></div>" for name, value in facts)
-    return f"<dl>{''.join(rows)}</dl>"
-
-
-def _render_placeholder(text: str) -> str:
-    return f'<p class="none">{text}</p>'
-
-
-def _render_table(table: Table, if_empty: str = "") -> str:
-    """Render a table as HTML, omitting empty columns. Render ``if_empty`` if it has no rows.
-
-    Each cell carries its column's heading, because narrow screens show a row's cells one below the
-    other.
-    """
-    if if_empty and not table.rows:
-        return _render_placeholder(if_empty)
-    used = [any(column) for column in zip(*table.rows, strict=True)] or [True] * len(table.headings)
-    head = "".join(
-        f'<th scope="col">{escape(name)}</th>' for name in compress(table.headings, used)
-    )
-    body = "".join(
-        "<tr>"
-        + "".join(
-            f'<td{"" if cell else _EMPTY_CELL_CLASS} data-label="{escape(name)}">'
-            f"{escape(cell or MISSING_VALUE_TEXT)}</td>"
-            for name, cell in compress(zip(table.headings, row, strict=True), used)
-        )
-        + "</tr>"
-        for row in table.rows
-    )
-    more = (
-        _render_placeholder(f"and {table.omitted_row_count:,} more")
-        if table.omitted_row_count
-        else ""
-    )
-    return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{more}"

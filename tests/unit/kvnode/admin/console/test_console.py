@@ -5,7 +5,6 @@ import json
 import re
 from collections import Counter
 from contextlib import asynccontextmanager
-from html.parser import HTMLParser
 from importlib.resources import files
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, patch
@@ -20,18 +19,18 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.planner import plan_cluster
-from kvnode.admin.console import pages, plots, sections
+from kvnode.admin.console import markup, pages, plots, sections
 from kvnode.admin.console.history import (
     HISTORY_INTERVAL_S,
     HISTORY_SAMPLES_KEPT,
     NodeTrafficHistory,
 )
 from kvnode.admin.console.monitor import ClusterMonitor, ParsedLogEvent
-from kvnode.admin.console.overview import build_overview
 from kvnode.admin.events import EventRingBuffer
 from kvnode.config.clusterfile import find_node
 from kvnode.runtime.system import SystemClock
 from kvnode.state.registry import ClusterRegistry
+from kvnode.store import CoordinatorCounts
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.layout import next_phase_layout, start_layout_change
 from kvnode.topology.rings import build_initial_rings
@@ -40,53 +39,23 @@ from kvnode.views.cluster import NodeState
 from kvnode.views.findings import make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import NodeAddress
-from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
-from kvnode.views.traces import SpanView, TracesView, TraceView
+from kvnode.views.traces import TracesView
 from tests.support.cluster_views import SETTINGS, SNAPSHOT, changing, says, silent, sound
+from tests.support.console import RINGS, Page, look
 from tests.support.guarded_clock import Unguarded
 from tests.support.peers import PATIENCE_S
 from tests.support.rings import member
-from tests.support.statuses import snapshot_of
 
-RINGS = build_initial_rings(SETTINGS)
 ID = format_document_id(bytes(range(16)))
 #: The vocabulary of the page's sections.
 TAGS = {"b", "span", "code", "time", "li", "ol", "ul", "p", "strong"}
-
-
-def look(views):
-    """Return the console's view of these statuses. A node without a status is unreachable."""
-    poller = Poller(SETTINGS.node)
-    for name, view in views.items():
-        if view.status:
-            poller.nodes[name].record_snapshot(snapshot_of(view.status), 0.0)
-        else:
-            poller.nodes[name].discard_snapshot(view.problem)
-    return build_overview(SETTINGS, RINGS, poller, 0.0)
 
 
 def step(number):
     return nodes.TrafficSample(
         number, 10.0, Traffic(70, reads=70, buckets={"0.1": 70, "+Inf": 70}), {}
     )
-
-
-class Page(HTMLParser):
-    def __init__(self, html):
-        super().__init__()
-        self.tags = set()
-        self.text = ""
-        self.attributes = []
-        self.feed(html)
-        self.close()
-
-    def handle_starttag(self, tag, attrs):
-        self.tags.add(tag)
-        self.attributes += [name for name, _ in attrs]
-
-    def handle_data(self, data):
-        self.text += data
 
 
 def test_console_shows_the_state_of_each_node_and_why_it_is_unhealthy():
@@ -114,15 +83,6 @@ def test_console_shows_the_state_of_each_node_and_why_it_is_unhealthy():
         assert why in tiles
 
 
-def test_console_counts_under_replicated_and_unavailable_partitions():
-    views = sound()
-    for name, unled, unserved in zip(list(views), (0, 256, 256), (0, 0, 256), strict=True):
-        silent(views, name, code="down")
-        shown = Page(sections.render_partitions(look(views))).text
-        counts = f"under-replicated256without a quorum{unled}unavailable{unserved}"
-        assert f"256 with 3 replicas each{counts}" in shown
-
-
 @pytest.mark.parametrize(
     ("age_s", "shown"), [(None, "not yet"), (0.0, "0 s ago"), (5.0, "5 s ago")]
 )
@@ -136,7 +96,7 @@ def test_console_shows_when_the_last_repair_finished(age_s, shown):
 def test_events_show_no_python_syntax_and_no_empty_fields():
     fields = {"tenant": "", "why": None, "gone": [], "none": {}, "count": 0, "erased": False}
     fields |= {"allow": ["read", "create"], "set": {"hosts": []}}
-    page = Page(sections.render_event(ParsedLogEvent("", "a1", "info", "x.y", fields)))
+    page = Page(markup.render_event(ParsedLogEvent("", "a1", "info", "x.y", fields)))
     assert page.text.split()[2:] == ["count=0", "erased=false", "allow=read,create", "set.hosts=[]"]
 
 
@@ -155,7 +115,7 @@ def test_escapes_untrusted_text(name, node, fields):
     texts = [name, node, *(f"{key}={value}" for key, value in fields.items())]
     event = ParsedLogEvent("2026-01-01T00:00:00.000000Z", node, name, name, fields)
     for html in (
-        sections.render_event(event),
+        markup.render_event(event),
         sections.render_findings([make_finding("provider", node, why=" ".join(texts))]),
     ):
         page = Page(html)
@@ -181,36 +141,6 @@ def test_curves_stay_within_the_plot_area(values, least):
     gap = {"lag": [(10, 0.5), (20, 0.5), (70, 0.5), (80, 0.5)]}
     svg = plots.render_svg(gap, now_s=100.0, span_s=100.0, top=1.0)
     assert svg.split('class="line lag"')[1].count("M") == 2
-
-
-def test_document_details_page_shows_the_replicas_traces_and_events_of_the_document():
-    record = nodes.RecordView("created", 0, None, "ab" * 32, 5, None, None)
-    deleted = replace(record, state="deleted", deleted_at_ms=60_000, purge_or_expire_at_ms=120_000)
-    replicas = [
-        nodes.ReplicaView("a1", "a", has_responded=True, record=record),
-        nodes.ReplicaView("a2", "a", has_responded=True, record=deleted),
-        nodes.ReplicaView("b1", "b", has_responded=False, failure_reason="unreachable"),
-        nodes.ReplicaView("b2", "b", has_responded=True),
-    ]
-    held = nodes.DocumentReplicasView(ID, 7, ["a1", "a2", "b1"], replicas)
-    event = ParsedLogEvent(
-        "2026-01-01T00:00:00.000000Z", "a1", "info", "document.created", {"document": ID}
-    )
-    other = ParsedLogEvent(
-        "2026-01-01T00:00:00.000000Z", "a1", "info", "document.deleted", {"document": ""}
-    )
-    span = SpanView("01", None, "DELETE /documents/{id}", "server", "a2", 5_000, 900, None, {})
-    peer = {"peer": "<a1>"}
-    part = SpanView("02", "01", "rpc.merge", "client", "a2", 5_100, 700, "timeout", peer)
-    trace = TraceView("ab" * 16, span.name, "a2", 5_000, 900, None, 2, ["a2"], [ID], [part, span])
-    text = Page(sections.render_document_details(held, [trace], [event, other])).text
-    assert "created, 5 B1970-01-01 00:00:00" in text
-    assert "1970-01-01 00:01:001970-01-01 00:02:00" in text
-    assert "document.created" in text
-    assert "· rpc.merge to <a1>0.10 ms0.70 msfailed: timeout" in text
-    assert "document.deleted" not in text
-    assert "b1bowner?" in text, "one that is away owns it all the same"
-    assert "b2" not in text
 
 
 def test_screen_reader_status_does_not_change_when_only_the_duration_of_a_problem_grows():
@@ -248,6 +178,7 @@ async def listening():
         certificates=None,
         access=ClusterRegistry(),
         erasures=SimpleNamespace(request_counts={}),
+        coordinator=SimpleNamespace(counts=CoordinatorCounts()),
     )
     traces = SimpleNamespace(list_traces=AsyncMock(return_value=TracesView("a1", [])))
     app = web.Application()
@@ -311,7 +242,7 @@ async def test_update_stream_sends_only_changed_sections():
 
     async with listening() as client, client.get("/ui/live") as stream, asyncio.timeout(30):
         assert await read(stream) == {}, "nothing is known yet"
-        assert {"verdict", "nodes", "partitions", "events"} <= (await read(stream)).keys()
+        assert {"verdict", "nodes", "rings", "events"} <= (await read(stream)).keys()
         # No node responds, so nothing changes, but the page still gets empty updates. If the test
         # machine stalls for a second, the reported reason for the failure may change once.
         while await read(stream):

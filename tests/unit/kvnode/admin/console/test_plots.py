@@ -1,4 +1,4 @@
-"""The plots of secrets, takes and erasures."""
+"""The plots of stale reads, secrets, takes and erasures."""
 
 import re
 
@@ -20,6 +20,15 @@ def test_takes_and_erasures_are_plotted_even_without_document_requests():
     point = aggregate_plot_point(100.0, [(now.delta_since(before), 2.0)] * 2, [], 2)
     plot = render_plots([point], 100.0, shows_lag=False)["removals"]
     assert re.findall(r"<b>([\d.]+)</b> (\w+)", plot) == [("4.0", "takes"), ("3.0", "erasures")]
+
+
+def test_stale_reads_are_plotted_on_labelled_axes():
+    traffic = Traffic(stale_reads=40).delta_since(Traffic(stale_reads=10))
+    point = aggregate_plot_point(100.0, [(traffic, 2.0)] * 2, [], 2)
+    plot = render_plots([point], 100.0, shows_lag=False)["stale-reads"]
+    assert "<b>30.0</b>" in plot
+    labels = re.findall(r"<span>([^<]+)</span>", plot)
+    assert labels == ["50", "25", "0", "1 min ago", "30 s ago", "now"]
 
 
 def test_secrets_are_plotted_only_once_they_are_used():

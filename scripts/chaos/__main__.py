@@ -39,7 +39,6 @@ from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.report import print_raw, say
 from scripts.stage.sickness import CannotSicken, preloaded
 from scripts.stage.workload.history import Document, Operation
-from scripts.stage.workload.process import Stop
 
 _RETENTION_S: Final = 12.0
 _ERASURE_DEADLINE_S: Final = 4.0
@@ -157,10 +156,12 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
         monitor = LoadMonitor({"clients": load}, runner.describe_active)
         say("each line counts one second of the requests that Stele's client retries")
         monitor.run_step("faults are injected", lambda: runner.run_plan(plan, duration_s))
-        load.run(Stop())
-        load.disruptions = [*cluster.stalls, *(done.disruption for done in runner.finished)]
-        converge = partial(cluster.wait_converged, RECOVERY_TIMEOUT_S)
-        if passed := monitor.end(converge, _files_of(cluster)):
+
+        def settle() -> None:
+            cluster.wait_converged(RECOVERY_TIMEOUT_S)
+            load.disruptions = [*cluster.stalls, *(done.disruption for done in runner.finished)]
+
+        if passed := monitor.end(settle, _files_of(cluster)):
             check_backup()
         judgement = monitor.judgements["clients"]
         print_faults(runner.finished, load.history, judgement.stale_reads)

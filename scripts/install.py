@@ -71,8 +71,9 @@ def _install_program(directory: Path) -> str:
 
 def _install_service(options: list[str]) -> int:
     """Replace the program only once the new one has passed the checks of `stele install`."""
+    hint = "" if options else "\nFor only the program, in a directory of that name, pass ./install."
     if os.geteuid():
-        sys.exit("stele.pyz: only root can install the service. Run this command with sudo.")
+        sys.exit(f"stele.pyz: only root can install the service. Use sudo.{hint}")
     is_other = not (_HOME / "pyvenv.cfg").exists() and any(
         (_HOME / name).exists() for name in ("bin", "lib", "include")
     )
@@ -94,7 +95,7 @@ def _install_service(options: list[str]) -> int:
             return subprocess.call([*check, *options])
         checked = subprocess.run([*check, *options], capture_output=True, text=True, check=False)
         if checked.returncode:
-            sys.stderr.write(checked.stderr)
+            print(checked.stderr.rstrip() + hint, file=sys.stderr)
             return checked.returncode
         _move_draft_home()
     finally:

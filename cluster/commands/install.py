@@ -57,7 +57,7 @@ def install(
         typer.Option(
             metavar="HOST",
             help="Host name or IP address by which other machines reach the node. Implies "
-            "--public. May be repeated.",
+            "--public, and replaces the earlier names. May be repeated.",
         ),
     ] = None,
     key_file: Annotated[
@@ -132,7 +132,11 @@ def install(
     kept = {option: value for option, value in kept.items() if value is not None}
     with _only_installation():
         host = _choose_host(program, node_file, kept, once)
-        checks.check_adoption(host.unit)
+        for line in checks.check_adoption(host.earlier_unit):
+            call.warn(
+                f"stele: the new unit replaces {line}. To keep that value, put it into a drop-in "
+                "with `systemctl edit stele`."
+            )
         steps = [*_program_changes(program, host.cluster), *host.plan()]
         result = {"changes": [step.summary for step in steps], "dry_run": dry_run}
         if dry_run:

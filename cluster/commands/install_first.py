@@ -51,10 +51,8 @@ class FirstHost:
 
     def __init__(self, program: Path, served: Served, old: Served | None, once: Once) -> None:
         self._program, self._served, self._old, self._once = program, served, old, once
-        self._options = units.serve_options(served.port, served.config, public=served.public)
-        self._options += interval_options(served.interval_s, served.backup)
         self.cluster = served.directory
-        self.unit = units.serve_unit_text(str(program), self.cluster, served.backup, self._options)
+        self._unit, self.earlier_unit = _unit(program, served), _unit(program, old or served)
 
     def plan(self) -> Iterator[Change]:
         """Run the checks, and yield the changes. Raises CommandError."""
@@ -94,7 +92,7 @@ class FirstHost:
     def _prepare(self, *, is_started: bool) -> None:
         once = self._once
         values = {"--backup": self._served.backup, "--advertise": once.advertise}
-        words = ["serve", str(self.cluster), "--secure", "--prepare-only", *self._options]
+        words = ["serve", str(self.cluster), "--secure", "--prepare-only", *_options(self._served)]
         words += [f"{option}={value}" for option, value in values.items() if value]
         words += ["--alone"] * once.alone
         files = {"--backup-key": once.key_file, "--ca-key": once.ca_key_file}
@@ -114,7 +112,7 @@ class FirstHost:
         for name, text in timers.items():
             yield from changes.file(UNITS_DIRECTORY / name, text)
         start = service.Start()
-        yield from start.with_unit(self.unit)
+        yield from start.with_unit(self._unit)
 
         def wait_until_ready() -> None:
             nodes = [service.served_node(self.cluster)]
@@ -170,6 +168,15 @@ class FirstHost:
             A timer renews each token in {TOKENS_DIRECTORY}:
 
               stele token new NAME --tenant NAME --file {TOKENS_DIRECTORY}/NAME""")
+
+
+def _options(served: Served) -> list[str]:
+    options = units.serve_options(served.port, served.config, public=served.public)
+    return options + interval_options(served.interval_s, served.backup)
+
+
+def _unit(program: Path, served: Served) -> str:
+    return units.serve_unit_text(str(program), served.directory, served.backup, _options(served))
 
 
 def _s3_credentials() -> Iterator[Change]:

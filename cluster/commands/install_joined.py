@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -31,9 +32,10 @@ class JoinedHost:
         self._new_key_lists: list[Path] = []
         #: A command that needs an operator's file says so when it finds this one.
         self.cluster = file
-        with acting_as(owner_of(Path("/") if given else file.parent)):
+        with nullcontext() if given else acting_as(owner_of(file.parent)):
             self._settings, self._bundle = read_node_file(given or file)
-            self.unit = units.nodes_unit_text(str(program), file, given)
+            self._unit = units.nodes_unit_text(str(program), file, given)
+        self.earlier_unit = self._unit
         self._names = [own.name for own in self._bundle.credentials]
         listening = {own.name: own.listen for own in self._bundle.credentials}
         context = client_context(self._bundle.authority, allow_expired=True)
@@ -57,7 +59,7 @@ class JoinedHost:
             check_ports_free(node_ports(self._nodes), f"install {self._names[0]} on its own host")
         yield from self._key_lists()
         start = service.Start()
-        yield from start.with_unit(self.unit)
+        yield from start.with_unit(self._unit)
 
         def probe() -> str:
             reason = service.unready_reason(self._nodes)

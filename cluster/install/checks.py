@@ -1,6 +1,7 @@
 """The checks that precede an installation. They change nothing, and raise CommandError."""
 
 import os
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -55,12 +56,17 @@ def check_host() -> None:
             )
 
 
-def check_adoption(new_unit: str) -> None:
-    """Reject an earlier installation that has changes which this one would undo."""
+def check_adoption(printed_unit: str) -> list[str]:
+    """Reject an earlier installation that has additions which this one would undo.
+
+    ``printed_unit`` is this release's unit for the earlier options. Returns the settings of the
+    earlier unit that have other values.
+    """
     old_unit = read_text(SERVICE_FILE)
-    if added := earlier.added_settings(old_unit, new_unit):
+    edits = earlier.find_edits(old_unit, printed_unit)
+    if edits.added:
         raise UsageError(
-            f"{SERVICE_FILE} would lose {', '.join(added)}. Move that into a drop-in with "
+            f"{SERVICE_FILE} would lose {', '.join(edits.added)}. Move that into a drop-in with "
             "`systemctl edit stele`."
         )
     for drop_in in SERVICE_FILE.with_suffix(".service.d").glob("*.conf"):
@@ -79,6 +85,7 @@ def check_adoption(new_unit: str) -> None:
             f"{PROGRAM_LINK} is not the wrapper of this host's service, and may lead to another "
             "cluster. If this host should run a node, remove that file."
         )
+    return edits.changed
 
 
 def read_own_settings(directory: Path) -> ClusterSettings | None:
@@ -128,7 +135,7 @@ def check_backup(
         )
     with (
         explain_write_errors(storage, "check the location of the backup, and its credentials"),
-        acting_as(owner_of(path or Path("/"))),
+        acting_as(owner_of(path)) if path else nullcontext(),
     ):
         manifest = read_manifest(storage)
         if manifest is None:

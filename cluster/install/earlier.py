@@ -1,7 +1,7 @@
 """Reads what an earlier installation has set up. This module does no IO.
 
 The guide of release 0.8.0 had the operator write a unit with ``stele unit``, a wrapper script and
-two cron jobs. Whatever the operator has added to those is kept, or makes the installation fail.
+two cron jobs. Nothing that the operator has added to those is dropped without a word.
 """
 
 import re
@@ -13,13 +13,16 @@ from cluster.errors import UsageError
 from cluster.install.defaults import SERVICE_FILE
 from cluster.install.users import SERVICE_USER
 
-#: The settings that only some of Stele's units have.
-_OPTIONAL_SETTINGS: Final = frozenset(
-    {
-        *("EnvironmentFile", "ExecStartPre", "LoadCredential", "ProtectHome", "ProtectSystem"),
-        *("ReadOnlyPaths", "ReadWritePaths", "StateDirectory", "StateDirectoryMode"),
-    }
+#: A further line with one of these adds to a list, and the service may not start without it.
+_LIST_SETTINGS: Final = frozenset(
+    {"After", "EnvironmentFile", "ExecStartPre", "LoadCredential", "ReadWritePaths", "Wants"}
 )
+#: These lines depend on the release or on the host, and have their own checks.
+_VARYING_LINE_PATTERN: Final = re.compile(
+    r"ExecStart=|ExecStartPre=\+(mountpoint |chown (-h )?stele: (\S*/stele) \3/\S+$)"
+)
+#: Releases before 0.8.0 printed these lines, the second one for the backup's directory.
+_RETIRED_LINE_PATTERN: Final = re.compile(r'RestartPreventExitStatus=2$|ReadWritePaths="?-/')
 _WRAPPER_PATTERN: Final = re.compile(
     r"#!/bin/sh\n(if \[ -e /etc/stele/s3\.env \]; then set -a; \. /etc/stele/s3\.env; fi\n)?"
     r'exec runuser -u stele -- \S+/stele --cluster \S+ "\$@"\s*'
@@ -52,7 +55,7 @@ class Joined(NamedTuple):
 
 
 def _settings(unit: str) -> list[tuple[str, str]]:
-    return re.findall(r"(?m)^\s*(\w+)\s*=\s*(.*)$", unit.replace("\\\n", " "))
+    return re.findall(r"(?m)^[ \t]*(\w+)[ \t]*=[ \t]*(.*?)[ \t]*$", unit.replace("\\\n", " "))
 
 
 def _words(value: str) -> list[str]:
@@ -110,10 +113,23 @@ def required_mounts(unit: str) -> list[Path]:
     return [Path(_words(command)[1]) for command in commands if command.startswith("+mountpoint ")]
 
 
-def added_settings(old_unit: str, new_unit: str) -> list[str]:
-    """Return the names of the settings that only an operator can have added to a unit."""
-    old, new = ({name for name, _ in _settings(unit)} for unit in (old_unit, new_unit))
-    return sorted(old - new - _OPTIONAL_SETTINGS)
+class Edits(NamedTuple):
+    """The lines of a unit that Stele would not write."""
+
+    added: list[str]
+    #: Other values of Stele's own settings. They may also come from another release.
+    changed: list[str]
+
+
+def find_edits(unit: str, printed: str) -> Edits:
+    """Compare a unit with the one that this release prints for the same options."""
+    own, edits = _settings(printed), Edits([], [])
+    for name, value in _settings(unit):
+        if (name, value) not in own and not _VARYING_LINE_PATTERN.match(line := f"{name}={value}"):
+            is_added = name in _LIST_SETTINGS or name not in dict(own)
+            is_added = is_added and not _RETIRED_LINE_PATTERN.match(line)
+            (edits.added if is_added else edits.changed).append(line)
+    return edits
 
 
 def overrides_command(drop_in: str) -> bool:

@@ -72,16 +72,21 @@ def test_rejects_a_unit_that_it_cannot_reproduce(old, new, message):
         earlier.parse_unit(unit_of(Served(Path("/srv/data"))).replace(old, new))
 
 
-def test_only_an_operators_settings_count_as_added(monkeypatch):
+def test_finds_each_line_that_an_operator_has_added_or_changed():
+    printed = units.systemd_unit_text(PROGRAM)
+    older = units.systemd_unit_text("/usr/bin/stele", mounted=[Path("/data")]).replace(" -h ", " ")
+    assert earlier.find_edits(older, printed) == ([], [])
+    added = ["MemoryMax=1G", "ReadWritePaths=/srv", "ExecStartPre=+chown stele: /srv /srv/log"]
+    edited = older.replace("RestartSec=2", "RestartSec = 9") + "\n".join(added)
+    assert earlier.find_edits(edited, printed) == (added, ["RestartSec=9"])
+    retired = ["RestartPreventExitStatus=2", "ReadWritePaths=-/mnt/backup/stele"]
+    assert earlier.find_edits(printed + "\n".join(retired), printed) == ([], retired)
+
+
+def test_finds_the_required_data_disk(monkeypatch):
     monkeypatch.setattr("os.path.ismount", lambda path: str(path) == "/srv/my disk")
-    variants = [
-        unit_of(Served(Path(directory), backup))
-        for directory in ("/var/lib/stele", "/srv/my disk/data")
-        for backup in (None, "/mnt/backup", "s3://bucket")
-    ]
-    assert not any(earlier.added_settings(old, new) for old in variants for new in variants)
-    assert earlier.added_settings(f"{variants[0]}MemoryMax = 1G\n", variants[0]) == ["MemoryMax"]
-    assert earlier.required_mounts(variants[-1]) == [Path("/srv/my disk")]
+    unit = unit_of(Served(Path("/srv/my disk/data")))
+    assert earlier.required_mounts(unit) == [Path("/srv/my disk")]
     assert earlier.required_mounts(units.systemd_unit_text(PROGRAM)) == []
 
 

@@ -65,6 +65,10 @@ class Network:
         """Return a command line that executes ``command`` on a host, keeping the same pid."""
         return ["ip", "netns", "exec", self._namespace(name), *map(str, command)]
 
+    def namespace_file(self, name: str) -> Path:
+        """Return the file by which another program can join a host's namespace."""
+        return Path("/run/netns", self._namespace(name))
+
     def cut(self, name: str) -> None:
         """Silently drop every packet that arrives at a host."""
         chain = "type filter hook input priority 0; policy accept;"

@@ -63,6 +63,9 @@ RUN_BY = {
     "bench.bare": "scripts/bench/servers.py",
     "corebuild": "Makefile",
     "corebuild.conda_install": "scripts/corebuild/conda.py",
+    # It boots several hosts, and downloads Debian for them.
+    "guide": "Makefile",
+    "guide.application": "tests/packaging/test_guide.py",
     "hosts": "tests/cluster/test_chaos.py",
     "hosts.stolen": "scripts/hosts/story.py",
     "install": "tests/packaging/test_package.py",

@@ -1,0 +1,196 @@
+"""Installations that are rejected or killed, and the adoption of a host of an earlier guide."""
+
+import os
+import random
+import re
+import shutil
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+from scripts.guide import story
+from scripts.guide.machines import Machine
+from scripts.guide.setting import FIRST, TARGET, Setting, blocks_of
+from scripts.package import ROOT, run
+from scripts.stage.expect import expect
+from scripts.stage.report import print_raw
+
+#: The last release whose guide had the operator write a wrapper and cron jobs.
+_EARLIER_COMMIT: Final = "4734d9cc"
+_INSTALLER: Final = "python3 stele.pyz"
+_PROGRAM: Final = "/opt/stele/bin/stele"
+#: Lists all that an installation changes, apart from a running node's own files.
+_LIST_FILES: Final = """
+    find /etc /opt /usr/local /var/backups -not -type d -printf '%p %u %m %s %T@ %l\\n' | sort
+    find /etc /opt /usr/local /var/backups -type d -printf '%p %u %m\\n' | sort
+    find /var/lib /mnt/backup -maxdepth 1 -path '*stele*' -printf '%p %u %m\\n'
+    systemctl show --property=MainPID stele
+"""
+_KILL_DELAY_MAX_S: Final = 0.05
+
+
+def _expect_no_change(host: Machine, command: str, message: str, *, fails: bool = True) -> None:
+    before = host.run(_LIST_FILES)
+    done = host.try_run(command)
+    is_clear = message in " ".join(done.stdout.split()) and "Traceback" not in done.stdout
+    expect(is_clear, f"`{command}` reports {message!r}:\n{done.stdout}")
+    expect(bool(done.returncode) == fails, f"`{command}` does not exit with {done.returncode}")
+    changed = {*before.splitlines()} ^ {*host.run(_LIST_FILES).splitlines()}
+    expect(not changed, f"`{command}` changes nothing: {sorted(changed)}")
+    print_raw(f"  nothing changed: {message}")
+
+
+def _listening(port: int, command: str) -> str:
+    listen = (
+        f"import socket, time; s = socket.create_server(('', {port})); print(); time.sleep(900)"
+    )
+    return f'exec 3< <(exec python3 -uc "{listen}" 2>&1); trap "kill $!" EXIT; read <&3\n{command}'
+
+
+def _without(program: str, command: str) -> str:
+    return f"mv {program} /root/away; trap 'mv /root/away {program}' EXIT\n{command}"
+
+
+def reject_installations(setting: Setting) -> None:
+    """Each error is clear, and leaves the host as it was."""
+    first = story.install_first_host(setting)
+    _expect_no_change(first, "stele install --port 9090", "Pass --port 8080")
+    _expect_no_change(first, "stele install --backup /mnt/backup/new", "add --take-over")
+    _expect_no_change(first, "stele install --dry-run", "restart stele.service", fails=False)
+
+    host = setting.new_host("second", "10.0.0.2", "recovery.key", "ca.key")
+    new, restore = "install --backup /mnt/backup/new", f"install --backup {TARGET}"
+    _expect_no_change(host, f"{_INSTALLER} {new} --dry-run", "run useradd", fails=False)
+    _expect_no_change(host, _listening(8081, f"{_INSTALLER} {new}"), "cannot listen on port 8081")
+    # The other cases save the time for unpacking.
+    host.run(f"{_INSTALLER} /opt/stele; {_PROGRAM} serve other --secure --backup b --prepare-only")
+    bucket = "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b AWS_ENDPOINT_URL=http://10.0.0.99:9000"
+    other_ca = "--backup-key recovery.key --ca-key other/cluster.credentials/ca.key"
+    for command, message in (
+        (f"{_PROGRAM} {restore}", "no key was given"),
+        (f"{_PROGRAM} {restore} --backup-key other/recovery.key", "another cluster"),
+        (f"{_PROGRAM} {restore} {other_ca}", "belongs to another cluster"),
+        (f"{_PROGRAM} {new} --backup-key recovery.key", "has no backup"),
+        (f"{_PROGRAM} install --backup /mnt/unmounted/stele", "is mounted"),
+        (f"{bucket} {_PROGRAM} install --backup s3://backups/stele", "s3://backups/stele"),
+        (_without("/usr/sbin/useradd", f"{_PROGRAM} {new}"), "apt install passwd"),
+        (f"runuser -u nobody -- {_PROGRAM} {new}", "only root"),
+    ):
+        _expect_no_change(host, command, message)
+
+    # Only a restore itself finds the old host alive. That host must keep its backup's files.
+    host.run("useradd --system other")
+    printed = host.run(f"{_PROGRAM} {restore} --backup-key recovery.key", exit_code=1)
+    expect("its cluster still runs" in printed, f"the restore finds the old host:\n{printed}")
+    host.run("test ! -e /etc/systemd/system/stele.service")
+    setting.check_application("rejected restore")
+
+    first.run("stele install --backup /mnt/backup/new --take-over")
+    setting.check_application("moved backup")
+    story.check_timers(first)
+
+
+def kill_at_each_step(host: Machine, command: str) -> None:
+    """Kill a command just after each line that it has not printed before, until it succeeds."""
+    seen: set[str] = set()
+    delays = random.Random(0)
+    while True:
+        with host.start(command) as process:
+            assert process.stdout is not None
+            lines = []
+            for line in process.stdout:
+                lines.append(line)
+                # A line of the log differs from run to run, and indented ones are no steps.
+                step = re.sub(r"[0-9a-f]*\d[0-9a-f]*", "", line)
+                if step[0].islower() and step not in seen:
+                    seen.add(step)
+                    time.sleep(delays.uniform(0, _KILL_DELAY_MAX_S))
+                    os.killpg(process.pid, signal.SIGKILL)
+                    break
+        if process.returncode != -signal.SIGKILL:
+            expect(not process.returncode, f"`{command}` can be repeated:\n{''.join(lines)}")
+            print_raw(f"  finished on {host.name} after {len(seen)} kills")
+            return
+        if lines[-1].startswith(f"{_PROGRAM} is "):
+            # From here on, the installer only runs this program.
+            command = command.replace(_INSTALLER, _PROGRAM)
+
+
+def kill_installations(setting: Setting) -> None:
+    host = setting.new_host("first", FIRST)
+    kill_at_each_step(host, setting.guide("one-host.md", "Install")[0])
+    setting.save_files(host)
+    host.run("\n".join(setting.guide("one-host.md", "Store and erase data")))
+    setting.set_up_application(host)
+    setting.check_application("killed installation")
+
+    host.power_off()
+    host = setting.new_host("restored", FIRST, "recovery.key", "ca.key")
+    host.run("useradd --system other")
+    kill_at_each_step(host, setting.guide("one-host.md", "Restore after a loss")[0])
+    setting.check_application("killed restore")
+
+    add = "stele add a2=10.0.0.2 a3=10.0.0.3"
+    host.run(f"{add} --no-wait")
+    for name, address in (("a2", "10.0.0.2"), ("a3", "10.0.0.3")):
+        joined = setting.new_host(name, address)
+        for file in ("a2.stele", "a3.stele"):
+            host.run(f"scp /var/lib/stele/cluster.credentials/{file} {address}:")
+        if name == "a2":
+            _expect_no_change(joined, f"{_INSTALLER} install a3.stele", "on its own host")
+        kill_at_each_step(joined, f"{_INSTALLER} install {name}.stele")
+    kill_at_each_step(host, add)
+    setting.check_application("killed growth", "10.0.0.2", "10.0.0.3")
+    story.check_timers(host)
+
+
+def adopt_earlier_host(setting: Setting) -> None:
+    """Set a host up by the earlier guide, upgrade it in the old way, and then adopt it."""
+    page = run(["git", "show", f"{_EARLIER_COMMIT}:docs/one-host.md"], ROOT)
+    host = setting.new_host("first", FIRST)
+    shutil.copy(_earlier_installer(setting.supplies.cache), host.path("/root/earlier.pyz"))
+    # The first block downloads dependencies, which this network cannot.
+    _, create, wrap = blocks_of(page, "Install")
+    headings = "Start the service", "Store and erase data", "Schedule two jobs"
+    steps = [block for heading in headings for block in blocks_of(page, heading)]
+    public = create.replace("--serve", "--public --serve")
+    host.run("\n".join(["python3 earlier.pyz /opt/stele", public, wrap, *steps]))
+    host.run(f"stele renew --name {FIRST}; chgrp mail /etc/shop/token")
+    setting.set_up_application(host, "/etc/shop/token")
+    setting.check_application("earlier release")
+
+    host.run(f"{_INSTALLER} /opt/stele; systemctl restart stele")
+    story.wait_until_healthy(host)
+    mail = host.run("""
+        cp /etc/shop/token before
+        sed -n 's/^0 . . \\* \\* root //p' /etc/cron.d/stele | sh -e 2> /dev/null
+        ! cmp -s /etc/shop/token before
+    """)
+    expect(not mail, f"the cron jobs print nothing:\n{mail}")
+    setting.check_application("left alone")
+
+    kill_at_each_step(host, f"{_PROGRAM} install")
+    host.run(f"""
+        {_INSTALLER} install
+        test -L /usr/local/bin/stele; test ! -e /etc/cron.d/stele
+        cp /etc/shop/token before; stele token renew /etc/stele/tokens
+        test "$(stat -c %G /etc/shop/token)" = mail
+        ! cmp -s /etc/shop/token before
+    """)
+    setting.check_application("adoption")
+    story.grow(setting, host)
+    story.check_timers(host)
+
+
+def _earlier_installer(cache: Path) -> Path:
+    installer = cache / f"stele-{_EARLIER_COMMIT}.pyz"
+    if not installer.exists():
+        (tree := cache / _EARLIER_COMMIT).mkdir(exist_ok=True)
+        run(["git", "archive", "--output", tree / "tree.tar", _EARLIER_COMMIT], ROOT)
+        run(["tar", "--extract", "--file", "tree.tar"], tree)
+        run([sys.executable, "-m", "scripts.package"], tree)
+        (tree / "dist" / "stele.pyz").rename(installer)
+        shutil.rmtree(tree)
+    return installer

@@ -1,0 +1,134 @@
+"""One application's way through the guide. It keeps its token, its CA and its data throughout."""
+
+from typing import Final
+
+from scripts.guide.machines import Machine
+from scripts.guide.setting import FIRST, TOKEN_FILE, Setting
+from scripts.stage.cluster import wait_until
+from scripts.stage.expect import expect
+
+_PAGE: Final = "one-host.md"
+_GROWING_PAGE: Final = "three-hosts.md"
+_PEERS: Final = ("10.0.0.2", "10.0.0.3")
+_HEALTHY_TIMEOUT_S: Final = 300.0
+
+
+def follow_guide(setting: Setting) -> None:
+    host = install_first_host(setting)
+    check_timers(host)
+    _check_failed_night(setting, host)
+    setting.check_application("timers")
+
+    (upgrade,) = setting.guide(_PAGE, "Upgrade and repair")
+    # After a new minor version, Python looks for its packages in another directory.
+    host.run("mv /opt/stele/lib/python3.* /opt/stele/lib/python3.0; ! stele --version")
+    host.run(upgrade.replace("stele.pyz", "/opt/stele/stele.pyz"))
+    setting.check_application("repair")
+
+    host.power_off()
+    host = _restore(setting)
+    check_timers(host)
+
+    second, _ = grow(setting, host)
+    check_timers(host)
+    # A rolling upgrade goes on only once the node is back.
+    expect("and is ready" in second.run("stele install"), "an upgraded host is ready again")
+
+    host.power_off()
+    _replace_first_host(setting, second)
+
+
+def install_first_host(setting: Setting) -> Machine:
+    host = setting.new_host("first", FIRST)
+    (install,) = setting.guide(_PAGE, "Install")
+    host.run(setting.with_credentials(install))
+    setting.save_files(host)
+    host.run("\n".join(setting.guide(_PAGE, "Store and erase data")))
+    setting.set_up_application(host)
+    setting.check_application("installation")
+    return host
+
+
+def wait_until_healthy(host: Machine) -> None:
+    try:
+        wait_until(lambda: not host.try_run("stele doctor").returncode, _HEALTHY_TIMEOUT_S)
+    finally:
+        host.run("stele doctor")
+
+
+def check_timers(host: Machine) -> None:
+    """Run both jobs as their timers would. A token that lasts for seconds is soon due."""
+    wait_until_healthy(host)
+    brief = f"{TOKEN_FILE}-brief"
+    host.run(f"""
+        systemctl is-active stele-check.timer; systemctl is-active stele-tokens.timer
+        systemctl start stele-check
+        stele token new brief --tenant shop --days 0.0001 --file {brief}
+        chown nobody {brief}; cp {brief} before
+        while cmp {brief} before; do
+          sleep 3; systemctl start stele-tokens; [ $SECONDS -lt 90 ]
+        done
+        test "$(stat -c %U {brief})" = nobody
+        rm {brief}; stele token revoke brief
+        test -z "$(systemctl --failed --no-legend)"
+    """)
+
+
+def _check_failed_night(setting: Setting, host: Machine) -> None:
+    """A failed check shows in both places, and the doctor still knows it after a reboot."""
+    host.run("""
+        systemctl stop stele
+        if systemctl start stele-check; then exit 1; fi
+        systemctl --failed | grep stele-check
+        systemctl start stele
+    """)
+    host.power_off(is_clean=True)
+    host.boot()
+    setting.check_application("reboot")
+    advice = "systemctl start stele-check"
+    expect(advice in host.run("stele doctor", exit_code=1), "the doctor reports the failed check")
+    wait_until(lambda: not host.try_run(advice).returncode, _HEALTHY_TIMEOUT_S)
+    host.run("stele doctor")
+
+
+def _restore(setting: Setting) -> Machine:
+    host = setting.new_host("restored", FIRST, "recovery.key", "ca.key")
+    # The service's user then gets another id than it had on the lost host.
+    host.run("useradd --system other")
+    restore, check = setting.guide(_PAGE, "Restore after a loss")
+    host.run(setting.with_credentials(restore))
+    setting.check_application("restore")
+    example = setting.guide(_PAGE, "Store and erase data")[0]
+    post = example[example.index("post() {") : example.index("\n}\n") + 3]
+    printed = host.run(post + check)
+    expect("1 Elm Street" in printed and "2 Oak Street" not in printed, f"only user-1: {printed}")
+    return host
+
+
+def grow(setting: Setting, first: Machine) -> list[Machine]:
+    """Add two hosts while the application keeps calling the first one. Returns those hosts."""
+    hosts = [setting.new_host(f"joined{address[-1]}", address) for address in _PEERS]
+    add, install = setting.guide(_GROWING_PAGE, "Add two hosts")
+    # The guide's reader opens a second terminal once the files are there.
+    wait = "until [ -e /var/lib/stele/cluster.credentials/a3.stele ]; do kill -0 $!; sleep 1; done"
+    with setting.load():
+        printed = first.run(f"{add.strip()} &\n{wait}\n{install}\nwait $!")
+    expect("keeps 3 copies" in printed, f"the cluster has three copies:\n{printed}")
+    setting.check_application("growth", *_PEERS)
+    return hosts
+
+
+def _replace_first_host(setting: Setting, peer: Machine) -> None:
+    """The new host has another address. The others serve meanwhile, and report the loss."""
+    setting.check_application("without backup", FIRST, *_PEERS)
+    report = "journalctl --unit=stele --output=cat | grep -c backup.lagging"
+    wait_until(lambda: not peer.try_run(report).returncode, _HEALTHY_TIMEOUT_S)
+    host = setting.new_host("replacement", "10.0.0.4", "recovery.key", "ca.key")
+    replace, confirm = setting.guide(_GROWING_PAGE, "Replace the first host")
+    host.run(setting.with_credentials(replace) + confirm)
+    setting.check_application("replacement", host.address)
+    check_timers(host)
+    host.power_off(is_clean=True)
+    host.boot()
+    wait_until_healthy(host)
+    setting.check_application("second reboot", host.address, *_PEERS)

@@ -55,12 +55,12 @@ class ClientWait(msgspec.Struct, frozen=True):
         if waited_s >= ERASE_WITHIN_TIMEOUT * self.timeout_s:
             return Unavailable(
                 f"the request may have waited for {waited_s:.3f} s, which leaves too little of its "
-                f"timeout of {self.timeout_s:g} s, so nothing was taken or deleted: send it again"
+                f"timeout of {self.timeout_s:g} s, so nothing was changed: send it again"
             )
         if self.has_left():
             return Unavailable(
-                "the client has closed its side of the connection, so nothing was taken or "
-                "deleted: send the request again, and keep the connection open until the response"
+                "the client has closed its side of the connection, so nothing was changed: "
+                "send the request again, and keep the connection open until the response"
             )
         return None
 

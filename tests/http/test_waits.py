@@ -85,6 +85,31 @@ async def test_late_erasure_of_a_subject_spares_the_documents_that_came_since(se
         assert json.loads((await wire.ask(erase)).body)["documents"] == 1
 
 
+_ANN = b'"content": "x", "subjects": ["ann"]'
+CREATES_WITH_SUBJECT = {
+    "create": ("POST", "/documents", b"{%b}" % _ANN, {}),
+    "secret": ("POST", "/secrets", b'{%b, "purpose": "p", "ttl_seconds": 600}' % _ANN, {}),
+    "put": ("PUT", "/objects/new", b"x", {"Stele_Subject": "ann"}),
+    "bulk": ("POST", "/documents/_bulk", b'{"operations": [{"op": "create", %b}]}' % _ANN, {}),
+}
+
+
+@pytest.mark.parametrize("create", CREATES_WITH_SUBJECT.values(), ids=CREATES_WITH_SUBJECT)
+async def test_late_create_cannot_follow_the_erasure_of_its_subject(served, create):
+    late = request(*create[:3], **create[3])
+    async with await served.connect() as wire:
+        await wire.ask(PING)
+        wire.send(request("POST", "/documents", b'{"content": "of nobody"}') + late)
+        pause(served, 20)
+        assert (await wire.receive()).status == 201
+        response = await wire.receive()
+        assert (response.status, response.problem.outcome) == (503, "not_applied")
+        await until_pause_is_settled(served)
+        assert status_of(await wire.ask(late)) == 201
+    erased = await served.call("POST", "/subjects/erase", b'{"subject": "ann"}')
+    assert json.loads(erased.body)["documents"] == 1
+
+
 async def test_pause_counts_against_the_requests_own_timeout(served):
     async with await served.connect() as wire:
         await wire.ask(PING)
@@ -208,6 +233,16 @@ async def send_and_half_close(served, monkeypatch, requests, *, held_up_s=0):
 async def test_delete_before_a_half_close_is_applied(served, monkeypatch, delete):
     assert await send_and_half_close(served, monkeypatch, [PING, delete]) == [404, 204]
     assert not await is_intact(served)
+
+
+@in_plain_text
+@pytest.mark.parametrize(("headers", "status"), [({}, 201), ({"Stele_Timeout_Ms": "5000"}, 503)])
+async def test_half_close_stops_a_create_with_a_subject_unless_a_script_has_sent_it(
+    served, monkeypatch, headers, status
+):
+    create = request("POST", "/documents", b"{%b}" % _ANN, **headers)
+    statuses = await send_and_half_close(served, monkeypatch, [PING, create], held_up_s=4)
+    assert statuses == [404, status]
 
 
 @in_plain_text

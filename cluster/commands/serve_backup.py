@@ -119,7 +119,7 @@ class _Start:
         """Create or restore the directory. It needs its target, so errors end the command."""
         var, storage = self._var, storage_at(self._target, self._keys or read_own_keys(self._var))
         with explain_write_errors(storage, UNREACHABLE_ADVICE):
-            manifest = read_manifest(storage)
+            manifest = read_manifest(storage, salvage=self._wishes.salvage)
             directory = evidence.read_files(var) if var.has_cluster() else None
             action, reason = decide(directory, manifest or NoManifest.ABSENT, self._wishes)
             if action is Action.CREATE:

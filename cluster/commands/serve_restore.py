@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 import typer
 
-from cluster.backup.format.manifest import Manifest, read_manifest
+from cluster.backup.format.manifest import Manifest
 from cluster.backup.format.reading import Backup
 from cluster.backup.keys.recovery_key import install_keys
 from cluster.backup.restore import takeover
@@ -55,8 +55,6 @@ class Restoration:
     ) -> None:
         self._var, self._options, self._backup, self._wishes = var, options, backup, wishes
         self._storage, self._losses = backup.storage, losses_of(backup)
-        #: The manifest as it is stored. That of a salvaged backup lacks the damaged parts.
-        self._stored = backup.manifest
         #: Whether the restore must fail if it cannot fence the old host.
         self._must_fence = False
 
@@ -109,7 +107,7 @@ class Restoration:
         self._finish(self._restore(node, writer, is_same_host=True))
 
     def _require_no_follower(self) -> None:
-        if self._wishes.rehearse or not self._stored.following:
+        if self._wishes.rehearse or not self._backup.manifest.following:
             return
         wait_s = takeover.knock_wait_s(self._storage)
         print_stderr(f"checking for {wait_s:g} s that no other host uses the backup")
@@ -117,23 +115,20 @@ class Restoration:
             translate_keyboard_interrupt(_RESUME_ADVICE),
             explain_write_errors(self._storage, UNREACHABLE_ADVICE),
         ):
-            if self._losses:
-                self._stored = read_manifest(self._storage) or self._stored
             try:
-                self._stored = takeover.knock(self._storage, self._stored)
+                knocked = takeover.knock(self._storage, self._backup.manifest)
             except (OSError, BackupError) as error:
                 self._go_on_without_fence(error)
                 return
-            takeover.wait_for_silence(self._storage, self._stored)
-        if not self._losses:
-            self._backup = replace(self._backup, manifest=self._stored)
+            takeover.wait_for_silence(self._storage, knocked)
+        self._backup = replace(self._backup, manifest=knocked)
 
     def _claim(self, writer: str) -> Manifest:
         try:
-            return takeover.claim(self._storage, self._stored, writer)
+            return takeover.claim(self._storage, self._backup.manifest, writer)
         except (OSError, BackupError) as error:
             self._go_on_without_fence(error)
-            return self._stored
+            return self._backup.manifest
 
     def _go_on_without_fence(self, error: Exception) -> None:
         """A target that is full or read-only must not keep the data from coming back."""

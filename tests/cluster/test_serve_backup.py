@@ -62,7 +62,7 @@ def host(survivors, tmp_path, monkeypatch):
     """A new host. ``host.stele("serve")`` runs in this process, and must fail before it serves."""
     shutil.copytree(survivors, tmp_path, dirs_exist_ok=True)
     monkeypatch.setattr(foreground, "become_node", lambda *_: pytest.fail("the node would serve"))
-    monkeypatch.setattr(foreground, "_lock_until_exit", lambda _: None)
+    monkeypatch.setattr(foreground, "lock_until_exit", lambda _: None)
     monkeypatch.setattr(takeover, "knock_wait_s", lambda _: 0)
     with closing(Served(tmp_path)) as served:
         yield served

@@ -15,6 +15,7 @@ from cluster.local.writer_id import read_writer_id
 from scripts.stage.cluster import wait_until
 from tests.cluster.served import PATIENT, WITHIN_S, Served
 from tests.support.backups import stored_files
+from tests.support.layered_backups import flip_bit
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("serve disasters")]
 
@@ -53,7 +54,7 @@ def host(history, tmp_path, monkeypatch):
 
     shutil.copytree(history, tmp_path, dirs_exist_ok=True)
     monkeypatch.setattr(foreground, "become_node", become_node)
-    monkeypatch.setattr(foreground, "_lock_until_exit", lambda _: None)
+    monkeypatch.setattr(foreground, "lock_until_exit", lambda _: None)
     monkeypatch.setattr(takeover, "knock_wait_s", lambda _: 0)
     with closing(Served(tmp_path)) as served:
         yield served
@@ -206,3 +207,13 @@ def test_backup_that_would_be_lost_with_its_host_is_reported(host):
     result = host.stele("backup", "nightly")
     assert "same file system" in result
     assert "recovery key" in result
+
+
+def test_salvage_restores_a_new_host_despite_a_flipped_bit_in_the_manifest(host):
+    shutil.rmtree(host.root / "var")
+    flip_bit(host.root / "backup/manifest.json", 0)
+    assert "--salvage" in host.stele("serve", *RESTORE, exit_code=2)
+    prepare(host, *RESTORE, "--salvage")
+    assert read_manifest(host.root / "backup")
+    host.start(*BACKUP)
+    check_current(host)

@@ -23,6 +23,7 @@ from cluster.errors import CommandError, UsageError
 from kvnode.config import key_list
 from kvnode.config.commands import quote_path
 from kvnode.config.key_list_format import format_key_list, looks_like_keys
+from kvnode.config.ownership import acting_as_owner
 from kvnode.config.secret import LOCAL_SECRET_FILE, file_permission_problem
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.sealing.node_keys import LISTED_KEYS_MAX, NODE_KEY_BYTES, NodeKey
@@ -62,7 +63,7 @@ class LockedKeyList:
             raise UsageError(
                 f"{self._path} is not a file. Check the path, or restore the list from your copy."
             )
-        with self._target.open("rb") as file:
+        with acting_as_owner(self._path), self._target.open("rb") as file:
             keys = key_list.read_keys_from(file, self._path)
             if mode_and_fix := file_permission_problem(self._path, os.fstat(file.fileno())):
                 raise UsageError(
@@ -128,7 +129,8 @@ def lock_key_list(path: Path) -> Iterator[LockedKeyList]:
     if not target.parent.is_dir():
         raise UsageError(f"there is no directory {target.parent}. Create or mount it first.")
     # The list itself cannot hold the lock, because it is replaced.
-    directory = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
+    with acting_as_owner(path):
+        directory = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         try:
             fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -138,7 +140,8 @@ def lock_key_list(path: Path) -> Iterator[LockedKeyList]:
             ) from None
         locked = LockedKeyList(path, target)
         # The draft of a killed command would keep a key after its retirement.
-        locked.remove_draft()
+        with acting_as_owner(path):
+            locked.remove_draft()
         yield locked
     finally:
         os.close(directory)

@@ -18,6 +18,7 @@ from cluster.audit.node_keys import derive_node_key
 from kvnode.config.key_list import NODE_PLACEHOLDER, credential_source, read_keys_from
 from kvnode.config.key_list_format import looks_like_keys
 from kvnode.config.nodefile import read_raw_settings_and_credentials
+from kvnode.config.ownership import acting_as_owner
 from kvnode.config.secret import LOCAL_SECRET_FILE
 from kvnode.errors import ConfigError
 from kvnode.views.pasting import DEFAULT_NODE_FILE_PATH
@@ -83,7 +84,7 @@ def _add_source(found: FoundKeys, path: Path) -> None:
         if path.suffix in _SETTINGS_SUFFIXES:
             _add_settings_file(found, path)
         else:
-            with path.open("rb") as file:
+            with acting_as_owner(path), path.open("rb") as file:
                 keys = read_keys_from(file, path)
             # A file with the cluster secret looks like a list of one key.
             found.keys += [derive_node_key(keys[0])] * (len(keys) == 1) + keys

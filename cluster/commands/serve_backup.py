@@ -276,7 +276,7 @@ def _read_given_keys(var: ClusterDirectory, key_file: Path | None) -> BackupKeys
     if not (name := key_file or os.environ.get(BACKUP_KEY_VARIABLE)):
         return NO_KEYS
     try:
-        keys = read_keys(Path(name))
+        keys = read_keys(key_file or Path(name))
     except UsageError as error:
         if not (var.has_cluster() and var.existing_backup_keys()):
             raise

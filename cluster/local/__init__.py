@@ -7,6 +7,7 @@
     writer_id.py    the id by which that backup knows the directory
     preparation.py  creates a cluster, and checks that its nodes can start
     first_start.py  corrects the settings of a cluster whose first start has failed
+    owner.py        makes root become the user of a service's directory
     volumes.py      makes the keys private again after Kubernetes has applied ``fsGroup``
     healthcheck.py  the health check of the container image
     startup.py      starts processes, and waits until they are ready

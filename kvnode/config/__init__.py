@@ -13,6 +13,7 @@
     key_list_format.py  parses the list of those keys, and explains errors
     nodefile.py      reads the credentials in node files and operator files
     writing.py       writes secret files, node files and operator files
+    ownership.py     keeps root from following a service's links
     credentials.py   loads the settings, secret and certificates of a process
     commands.py      formats ``stele`` commands for a local cluster
 

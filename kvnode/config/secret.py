@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from kvnode.config.ownership import acting_as_owner
 from kvnode.errors import ConfigError
 
 SECRET_BYTES: Final = 32
@@ -64,7 +65,7 @@ def read_secret(path: Path) -> bytes:
     Raises ConfigError if the file is unreadable or invalid, or if other users can access it.
     """
     try:
-        with path.open("rb") as file:
+        with acting_as_owner(path), path.open("rb") as file:
             mode_and_fix = file_permission_problem(path, os.fstat(file.fileno()))
             text = file.read()
     except OSError as error:

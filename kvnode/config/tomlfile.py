@@ -25,6 +25,7 @@ import msgspec
 from msgspec import inspect
 
 from kvnode.config.encodings import UnreadableFileError, detect_encoding
+from kvnode.config.ownership import acting_as_owner
 from kvnode.errors import ConfigError
 
 _SHOWN_VALUE_LENGTH_MAX: Final = 60
@@ -51,7 +52,8 @@ _ALLOWED_VALUES_TEXT_BY_REGEX: Final = {
 def read_text(path: Path) -> str:
     """Return the decoded text of a TOML file, with LF line endings."""
     try:
-        raw = path.read_bytes()
+        with acting_as_owner(path):
+            raw = path.read_bytes()
         encoding, mark = detect_encoding(raw)
         text = raw[mark:].decode(encoding)
     except OSError as error:

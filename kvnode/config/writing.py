@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvnode.config.nodefile import TrustBundle
+from kvnode.config.ownership import acting_as_owner
 from kvnode.config.secret import SECRET_BYTES
 from kvnode.config.template import render_cluster_file
 from kvnode.storage.disk import replace_file, write_synced
@@ -53,4 +54,5 @@ def render_credentials_file(settings: ClusterSettings, bundle: TrustBundle) -> s
 
 def write_credentials_file(path: Path, settings: ClusterSettings, bundle: TrustBundle) -> None:
     """Atomically write a node file or an operator file that only its owner can read."""
-    replace_file(path, render_credentials_file(settings, bundle), private=True)
+    with acting_as_owner(path):
+        replace_file(path, render_credentials_file(settings, bundle), private=True)

@@ -231,12 +231,20 @@ def write_synced(path: Path, content: str | bytes, *, private: bool = False) -> 
         os.fsync(file.fileno())
 
 
+def _keep_owner(old: Path, new: Path) -> None:
+    """Give a file that root has written to its predecessor's user, who could not read it."""
+    if (found := old.lstat()).st_uid and not new.lstat().st_uid:
+        os.chown(new, found.st_uid, found.st_gid, follow_symlinks=False)
+
+
 def replace_file(path: Path, content: str | bytes, *, private: bool = False) -> None:
     """Atomically and durably create or replace a file."""
     temporary = path.with_name(f"{path.name}.new")
     temporary.unlink(missing_ok=True)
     try:
         write_synced(temporary, content, private=private)
+        if os.geteuid() == 0 and os.path.lexists(path):
+            _keep_owner(path, temporary)
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)

@@ -24,6 +24,7 @@ from pyrage import IdentityError, RecipientError, x25519
 from cluster.backup.keys import key_errors, pasted
 from cluster.errors import UsageError
 from kvnode.config.encodings import UnreadableFileError, detect_encoding
+from kvnode.config.ownership import acting_as_owner, has_cluster_file
 from kvnode.config.secret import file_permission_problem
 from kvnode.storage.disk import sync_directory
 
@@ -130,7 +131,7 @@ def read_keys(path: Path) -> BackupKeys:
     """Read a key file. Raises UsageError."""
     _reject_key_as_path(path)
     try:
-        with path.open("rb") as file:
+        with acting_as_owner(path), path.open("rb") as file:
             content, status = file.read(_FILE_BYTES_MAX + 1), os.fstat(file.fileno())
         mode_and_fix = file_permission_problem(path, status) if stat.S_ISREG(status.st_mode) else ""
     except OSError as error:
@@ -176,23 +177,31 @@ def add_key(path: Path) -> BackupKeys:
 def write_key_file(path: Path, text: str) -> None:
     """Atomically and durably write a file that only its owner can read. Raises UsageError."""
     _reject_key_as_path(path)
-    target = path.resolve()
     try:
-        # A fixed name such as backup.key.new may be that of another key.
-        descriptor, draft = mkstemp(prefix=f"{target.name}.", dir=target.parent)
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                if os.geteuid() == 0 and target.exists():
-                    # Otherwise root would lock out the user who takes the scheduled backups.
-                    os.fchown(descriptor, target.stat().st_uid, -1)
-                file.write(text.encode())
-                file.flush()
-                os.fsync(descriptor)
-            Path(draft).replace(target)
-        finally:
-            Path(draft).unlink(missing_ok=True)
-        sync_directory(target.parent)
+        if os.path.lexists(path) or has_cluster_file(path.parent):
+            with acting_as_owner(path):
+                _replace(path.resolve(), text)
+        else:
+            # A new key belongs to the caller, whoever owns the directory.
+            _replace(path, text)
     except OSError as error:
         raise UsageError(
             f"cannot write {path}: {error.strerror}. Check the path, its permissions and the disk."
         ) from error
+
+
+def _replace(target: Path, text: str) -> None:
+    # A fixed name such as backup.key.new may be that of another key.
+    descriptor, draft = mkstemp(prefix=f"{target.name}.", dir=target.parent)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            if os.geteuid() == 0 and target.exists():
+                # Otherwise root would lock out the user who takes the scheduled backups.
+                os.fchown(descriptor, target.stat().st_uid, -1)
+            file.write(text.encode())
+            file.flush()
+            os.fsync(descriptor)
+        Path(draft).replace(target)
+    finally:
+        Path(draft).unlink(missing_ok=True)
+    sync_directory(target.parent)

@@ -5,13 +5,15 @@ something only on one host. The cluster directory therefore notes which director
 from here, and only a command with that note may conclude that such a backup was removed.
 """
 
+import os
 import threading
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
 from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory
+from kvnode.config.ownership import acting_as, find_owner
 from kvnode.views import routes
 from kvnode.views.backup import encode_backup_damage, name_of_location
 
@@ -25,7 +27,7 @@ def report(cluster: Cluster, var: ClusterDirectory, location: str, at_ms: int) -
     cluster.send_to_any(routes.RESTORE_ACCESS(body=[entry]))
     if Path(location).is_absolute():
         # An operator file may have no writable directory. The report is then only harder to end.
-        with suppress(OSError):
+        with suppress(OSError), _as_owner(var):
             _notes_directory(var).mkdir(parents=True, exist_ok=True)
             _note_file(var, location).write_text(location, "utf-8", "surrogateescape")
 
@@ -37,7 +39,7 @@ def is_reported(cluster: Cluster, location: str) -> bool:
 
 def is_noted(var: ClusterDirectory, location: str) -> bool:
     """Whether a backup's damage was reported from this cluster directory."""
-    return _note_file(var, location).is_file()
+    return os.path.lexists(_note_file(var, location))
 
 
 def withdraw(cluster: Cluster, var: ClusterDirectory, location: str, as_of_ms: int) -> None:
@@ -48,14 +50,14 @@ def withdraw(cluster: Cluster, var: ClusterDirectory, location: str, as_of_ms: i
     cluster.send_to_any(request)
     # The nodes would pass it on, but the doctor may query them first.
     cluster.send_to_all(request)
-    with suppress(OSError):
+    with suppress(OSError), _as_owner(var):
         _note_file(var, location).unlink()
 
 
 def removed_backups(var: ClusterDirectory) -> list[str]:
     """Return the directories that were reported from here, and no longer exist."""
     locations: list[str] = []
-    with suppress(OSError):
+    with suppress(OSError), _as_owner(var):
         for note in sorted(_notes_directory(var).iterdir()):
             locations.append(note.read_text("utf-8", "surrogateescape"))  # noqa: PERF401
     return [location for location in locations if location and _is_certainly_absent(location)]
@@ -75,6 +77,11 @@ def _is_certainly_absent(location: str) -> bool:
     lookup.start()
     lookup.join(_LOOKUP_TIMEOUT_S)
     return is_absent.is_set()
+
+
+def _as_owner(var: ClusterDirectory) -> AbstractContextManager[None]:
+    """Root may verify a backup, but the notes belong to the service, and may be its links."""
+    return acting_as(owner) if (owner := find_owner(var.root)) else nullcontext()
 
 
 def _notes_directory(var: ClusterDirectory) -> Path:

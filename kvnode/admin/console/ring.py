@@ -170,6 +170,6 @@ def _band_width(band_count: int) -> float:
 
 
 def _dashes(is_drawn: Sequence[bool]) -> str:
-    """Return the lengths of alternating dashes and gaps, starting with a dash."""
+    """Return the lengths of alternating dashes and gaps, from a dash to a gap."""
     lengths = [0] * (not is_drawn[0]) + [len(list(run)) for _, run in groupby(is_drawn)]
-    return " ".join(map(str, lengths))
+    return " ".join(map(str, lengths + [0] * is_drawn[-1]))

@@ -42,7 +42,7 @@ def _capture(root: Path) -> None:
         cluster.up()
         stack.enter_context(running_load(cluster.target()))
         browser = stack.enter_context(chromium())
-        context = browser.new_context(viewport={"width": 1280, "height": 1200})
+        context = browser.new_context(viewport={"width": 1280, "height": 1250})
         page = open_page(context, f"{cluster.ops_url('a1')}/ui", page_errors)
         time.sleep(_HEALTHY_S)
         cluster.kill(_KILLED)

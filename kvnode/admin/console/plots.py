@@ -25,7 +25,7 @@ _SVG_HEIGHT: Final = 100
 _LINE_GAP_THRESHOLD_S: Final = 2.5 * HISTORY_INTERVAL_S
 #: The time ranges that a plot can cover. The shortest one that shows all values is used, so that
 #: the few values of a new cluster fill the plot.
-_TIME_RANGES_S: Final = (60, 240, 600, 1800, 3600)
+_TIME_RANGES_S: Final = (60, 120, 240, 600, 1800, 3600)
 _STALE_READS_TITLE: Final = (
     'Stale reads per second <span class="aside">each has found an outdated replica</span>'
 )

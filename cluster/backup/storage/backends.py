@@ -34,6 +34,7 @@ from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.steps import Steps
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.spool import Spool, SpooledFile
+from kvnode.config.ownership import acting_as_owner
 from kvnode.storage.disk import SYSTEM_FILE_NAMES, replace_file, sync_directory
 
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
@@ -286,13 +287,15 @@ class DirectoryStorage(Storage):
         return os.path.abspath(self.path)  # noqa: PTH100 (resolving links hangs on a dead share)
 
     def open(self, name: str) -> IO[bytes]:
-        return (self.path / name).open("rb")
+        with acting_as_owner(self.path / name):
+            return (self.path / name).open("rb")
 
     def read_at(self, name: str, offset: int, size: int) -> bytes:
         if name.endswith(ENCRYPTED_SUFFIX):
             return super().read_at(name, offset, size)
         # An erasure reads every tree range, and a buffered file takes several times as long.
-        descriptor = os.open(f"{self.path}/{name}", os.O_RDONLY)
+        with acting_as_owner(self.path / name):
+            descriptor = os.open(f"{self.path}/{name}", os.O_RDONLY)
         try:
             return os.pread(descriptor, size, offset)
         finally:
@@ -300,13 +303,14 @@ class DirectoryStorage(Storage):
 
     def create_file(self, name: str) -> IO[bytes]:
         path = self.path / name
-        if not path.parent.exists():
-            # The backup's directory may have existed before, and be open to all users.
-            path.parent.mkdir(mode=0o770)
-            self._give_to_owner(path.parent)
-            sync_directory(self.path)
-        file = path.open("w+b")
-        self._give_to_owner(path)
+        with acting_as_owner(path):
+            if not path.parent.exists():
+                # The backup's directory may have existed before, and be open to all users.
+                path.parent.mkdir(mode=0o770)
+                self._give_to_owner(path.parent)
+                sync_directory(self.path)
+            file = path.open("w+b")
+            self._give_to_owner(path)
         return file
 
     def _give_to_owner(self, path: Path) -> None:
@@ -325,8 +329,9 @@ class DirectoryStorage(Storage):
         sync_directory((self.path / name).parent)
 
     def write_or_replace_file(self, name: str, content: bytes) -> None:
-        replace_file(self.path / name, content)
-        self._give_to_owner(self.path / name)
+        with acting_as_owner(self.path / name):
+            replace_file(self.path / name, content)
+            self._give_to_owner(self.path / name)
 
     def top_level_names(self) -> set[str]:
         return {path.name for path in self.path.iterdir()} - SYSTEM_FILE_NAMES
@@ -378,7 +383,7 @@ class DirectoryStorage(Storage):
 
     def may_be_locked(self) -> bool:
         try:
-            with (self.path / _LOCK_FILE).open("rb") as file:
+            with self.open(_LOCK_FILE) as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except (BlockingIOError, FileNotFoundError):
             return True
@@ -389,7 +394,8 @@ class DirectoryStorage(Storage):
         # NFS locks only files that are open for writing, and other hosts don't see the lock of a
         # directory.
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        descriptor = os.open(self.path / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
+        with acting_as_owner(self.path / _LOCK_FILE):
+            descriptor = os.open(self.path / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
         try:
             self._give_to_owner(self.path / _LOCK_FILE)
             try:
@@ -409,10 +415,11 @@ class DirectoryStorage(Storage):
 def _try_to_remove(path: Path) -> OSError | None:
     """Delete a file or a directory durably. Returns why that has failed, if it has."""
     try:
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink(missing_ok=True)
+        with acting_as_owner(path):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink(missing_ok=True)
         sync_directory(path.parent)
     except OSError as error:
         return OSError(error.errno, error.strerror, str(path))

@@ -154,7 +154,7 @@ class FirstHost:
         result, var = self.result(), ClusterDirectory(self.cluster)
         if self._served.backup is None:
             return f"Stele is ready at {result['url']}, but has no backup. Add --backup TARGET."
-        return textwrap.dedent(f"""\
+        text = textwrap.dedent(f"""\
             Stele is ready at {result["url"]}, and backed up.
 
             Save these files off this host, and apart from the backup:
@@ -168,6 +168,11 @@ class FirstHost:
             A timer renews each token in {TOKENS_DIRECTORY}:
 
               stele token new NAME --tenant NAME --file {TOKENS_DIRECTORY}/NAME""")
+        if self._once.ca_key_file:
+            text += (
+                "\n\nThe old tokens are valid, but are renewed only if you copy their files there."
+            )
+        return text
 
 
 def _options(served: Served) -> list[str]:
@@ -184,11 +189,12 @@ def _s3_credentials() -> Iterator[Change]:
     given = {name: os.environ.pop(name) for name in [*os.environ] if name.startswith("AWS_")}
     if S3_FILE.exists():
         saved = read_variables(S3_FILE)
-        if given.get("AWS_ACCESS_KEY_ID") not in (None, saved.get("AWS_ACCESS_KEY_ID")):
-            raise UsageError(
-                f"AWS_ACCESS_KEY_ID differs from the key in {S3_FILE}, which the service uses. "
-                "Edit that file, or unset the variable."
-            )
+        for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL"):
+            if given.get(name) not in (None, saved.get(name)):
+                raise UsageError(
+                    f"{name} differs from its value in {S3_FILE}, which the service uses. Edit "
+                    "that file, or unset the variable."
+                )
         given = saved
     elif "AWS_SESSION_TOKEN" in given:
         raise UsageError(

@@ -5,56 +5,49 @@ import pwd
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
+
+from kvnode.config.ownership import Owner
 
 SERVICE_USER: Final = "stele"
-
-
-class User(NamedTuple):
-    """The ids with which a process accesses files."""
-
-    uid: int
-    gid: int
-
-
 #: Until the service's user exists, this one has the same rights.
-_NOBODY: Final = User(65534, 65534)
+_NOBODY: Final = Owner(65534, 65534)
 
 
-def find_service_user() -> User | None:
+def find_service_user() -> Owner | None:
     try:
         entry = pwd.getpwnam(SERVICE_USER)
     except KeyError:
         return None
-    return User(entry.pw_uid, entry.pw_gid)
+    return Owner(entry.pw_uid, entry.pw_gid)
 
 
-def service_user() -> User:
+def service_user() -> Owner:
     """Return the service's user, which an earlier change has created."""
     user = find_service_user()
     assert user is not None
     return user
 
 
-def groups_of(user: User) -> list[int]:
+def groups_of(user: Owner) -> list[int]:
     try:
         return os.getgrouplist(pwd.getpwuid(user.uid).pw_name, user.gid)
     except KeyError:
         return []
 
 
-def owner_of(path: Path) -> User:
+def owner_of(path: Path) -> Owner:
     """Return the owner of a path, or this user if it does not exist. Raises OSError."""
     try:
         found = path.stat()
     except FileNotFoundError:
-        return User(os.geteuid(), os.getegid())
-    return User(found.st_uid, found.st_gid)
+        return Owner(os.geteuid(), os.getegid())
+    return Owner(found.st_uid, found.st_gid)
 
 
 @contextmanager
-def acting_as(user: User) -> Iterator[None]:
-    """Make root access files as ``user`` does."""
+def acting_as(user: Owner) -> Iterator[None]:
+    """Make root access files as ``user`` does, with the groups to which a share may be open."""
     if user.uid == os.geteuid():
         yield
         return

@@ -87,9 +87,21 @@ def reject_installations(setting: Setting) -> None:
     host.run("test ! -e /etc/systemd/system/stele.service")
     setting.check_application("rejected restore")
 
-    first.run("stele install --backup /mnt/backup/new --take-over")
+    first.run("stele install --backup /mnt/backup/new --take-over\n" * 2)
     setting.check_application("moved backup")
     story.check_timers(first)
+
+    # The first host serves its own data again, after another one has continued its backup.
+    first.run("systemctl stop stele")
+    host.run(f"{_PROGRAM} {new} --backup-key recovery.key; systemctl stop stele")
+    printed = first.run("stele install", exit_code=1)
+    expect("must not serve" in printed, f"a replaced host shows why it fails:\n{printed}")
+    first.run("""
+        systemctl stop stele
+        stele serve /var/lib/stele --as-is --prepare-only
+        stele install --backup /mnt/backup/third --take-over
+    """)
+    setting.check_application("served as it is")
 
 
 def kill_at_each_step(host: Machine, command: str) -> None:
@@ -102,9 +114,9 @@ def kill_at_each_step(host: Machine, command: str) -> None:
             lines = []
             for line in process.stdout:
                 lines.append(line)
-                # A line of the log differs from run to run, and indented ones are no steps.
+                # Numbers differ from run to run. The log and the final text are no steps.
                 step = re.sub(r"[0-9a-f]*\d[0-9a-f]*", "", line)
-                if step[0].islower() and step not in seen:
+                if re.match("[a-z/]", step) and step not in seen:
                     seen.add(step)
                     time.sleep(delays.uniform(0, _KILL_DELAY_MAX_S))
                     os.killpg(process.pid, signal.SIGKILL)

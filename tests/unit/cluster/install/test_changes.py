@@ -7,7 +7,7 @@ import pytest
 
 from cluster.errors import CommandError
 from cluster.install import changes
-from cluster.install.users import User
+from kvnode.config.ownership import Owner
 
 
 def apply(planned):
@@ -53,7 +53,7 @@ def test_a_failed_program_is_named_with_its_error():
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 def test_handing_over_a_backup_follows_no_link(tmp_path, monkeypatch):
     for module in ("changes", "users"):
-        monkeypatch.setattr(f"cluster.install.{module}.find_service_user", lambda: User(777, 777))
+        monkeypatch.setattr(f"cluster.install.{module}.find_service_user", lambda: Owner(777, 777))
     (layer := tmp_path / "backup" / "layer").mkdir(parents=True)
     (others := tmp_path / "others").mkdir()
     for file in (layer / "part", others / "file"):

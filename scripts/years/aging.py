@@ -1,13 +1,15 @@
-"""Ages one host of docs/one-host.md: ``python -m scripts.years.aging``.
+"""Ages the host of docs/one-host.md, alone or grown: ``python -m scripts.years.aging``.
 
 Time passes in steps of ten days. Each has its logins and sessions, and one account is deleted and
-another created. Nobody operates the host. Only the guide's two scheduled jobs run, once a month:
-one replaces the application's token, and the other is ``stele doctor``. The host is rebooted now
-and then, cleanly and by a power cut in turn. The follower's interval is short, to save real time.
+another created. Nobody operates the host. Only the commands of the timers that ``stele install``
+sets up run: the renewal of tokens in each step, and the check once a month. The first host is
+rebooted now and then, cleanly and by a power cut in turn. The follower's interval is short, to save
+real time.
 
 Exit codes: 0 all works, within the target; 1 otherwise; 130 interrupted.
 """
 
+import re
 import shutil
 import signal
 import sys
@@ -21,6 +23,7 @@ from typing import Annotated, Final
 import typer
 
 from cluster.backup.format.manifest import read_manifest
+from cluster.commands.units import check_commands, renewal_command
 from cluster.hosts.files import CA_CERTIFICATE_FILE
 from docservice.client import Client, SteleError
 from scripts.bench.results import Line, Table, machine
@@ -29,12 +32,14 @@ from scripts.recovery.hosts import ServedHost
 from scripts.stage.cluster import ClusterError, wait_until
 from scripts.stage.processes import process_table
 from scripts.stage.report import print_raw
+from scripts.years import peers
 from scripts.years.application import Shop
 from scripts.years.clock import DAY_S, AgingClock, is_aging, run_aging
 
 _STEP_DAYS: Final = 10
 _FIRST_REPORT_DAY: Final = 60
-_JOB_DAYS: Final = 30
+#: A check takes half a minute of real time, because it must wait out each step of the time.
+_CHECK_DAYS: Final = 30
 _REBOOT_DAYS: Final = 110
 _GROWTH_MAX: Final = 1.2
 _TARGETS: Final = ("backup, kB", "follower RSS, MB")
@@ -49,10 +54,11 @@ _PASS_S: Final = 150.0
 class AgingHost:
     """The host, its backup and the files that its application has."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, hosts: int) -> None:
+        self._hosts = hosts
         self._root, self._clock, self._target = root, AgingClock(), root / "backup"
         self._host = ServedHost(root / "host", "")
-        self._token, self._authority = root / "shop.token", root / CA_CERTIFICATE_FILE
+        self._token, self._authority = root / "tokens" / "shop", root / CA_CERTIFICATE_FILE
 
     @property
     def day(self) -> int:
@@ -62,9 +68,13 @@ class AgingHost:
         self._host.close()
 
     def set_up(self) -> Client:
+        if self._hosts > 1:
+            peers.create_network()
         self._boot()
         shutil.copy(self._host.credentials / CA_CERTIFICATE_FILE, self._authority)
-        self._token.write_text(_new_token(self._host))
+        _new_token(self._host, f"--file={self._token}")
+        if self._hosts > 1:
+            peers.grow(self._host, self._hosts)
         return Client(self._host.http_urls, token=self._token, ca=self._authority)
 
     def _boot(self) -> None:
@@ -77,14 +87,21 @@ class AgingHost:
         self._clock.advance(60)
         self._boot()
 
-    def run_jobs(self) -> None:
-        self._token.write_text(_new_token(self._host))
+    def renew_tokens(self) -> None:
+        self._host.stele(*renewal_command(self._token.parent))
+
+    def check(self) -> None:
+        for words in check_commands(str(self._target)):
+            self._run_check(words)
+
+    def _run_check(self, words: list[str]) -> None:
         # For a few seconds, the node takes the step of the time for a stall of its event loop.
         # That step also makes a pending erasure overdue, until the node's next pass.
-        with suppress(ClusterError):
-            wait_until(lambda: not self._host.stele("doctor", exit_code=None).returncode, _PASS_S)
-            return
-        self._host.stele("doctor")
+        deadline_s = time.monotonic() + _PASS_S
+        while self._host.stele(
+            *words, exit_code=None if time.monotonic() < deadline_s else 0
+        ).returncode:
+            time.sleep(_SETTLING_S)
 
     def wait_for_backup(self) -> None:
         now_s = time.time()
@@ -124,15 +141,18 @@ class AgingHost:
         with closing(ServedHost(self._root / f"restored-{self.day}", "")) as restored:
             started_s = time.monotonic()
             key = f"--backup-key={self._host.var.recovery_key_file}"
-            restored.serve("--no-token", "--backup", str(copy), key, "--interval=0.3")
+            # Otherwise it would try to join the other hosts.
+            alone = ["--rehearse"] * (self._hosts > 1)
+            restored.serve("--no-token", "--backup", str(copy), key, "--interval=0.3", *alone)
             seconds = time.monotonic() - started_s
             with restored.client(_new_token(restored)) as client:
                 shop.check_accounts(client)
         return seconds
 
 
-def _new_token(host: ServedHost) -> str:
-    return host.stele("token", "new", "shop", "--tenant", "shop", "--allow", _SCOPES).stdout.strip()
+def _new_token(host: ServedHost, *options: str) -> str:
+    words = "token", "new", "shop", "--tenant", "shop", "--allow", _SCOPES
+    return host.stele(*words, *options).stdout.strip()
 
 
 def _size_of(directory: Path) -> int:
@@ -157,9 +177,10 @@ def _live(host: AgingHost, days: int, logins: int, users: int) -> Iterator[Line]
             host.pass_time((day - host.day) * DAY_S)
             if day % _REBOOT_DAYS == _STEP_DAYS:
                 host.reboot(is_clean=day // _REBOOT_DAYS % 2 == 0)
-            if day % _JOB_DAYS == 0:
-                host.run_jobs()
-                print_raw(f"day {day}: the doctor finds no problem")
+            host.renew_tokens()
+            if day % _CHECK_DAYS == 0 or day == days:
+                host.check()
+                print_raw(f"day {day}: the nightly check has passed")
             shop.log_in(logins * _STEP_DAYS)
             host.wait_for_backup()
             shop.log_out()
@@ -174,11 +195,12 @@ def aging(
     days: Annotated[int, typer.Option(min=_STEP_DAYS, help="How long the host runs.")] = 830,
     logins: Annotated[int, typer.Option(min=1, help="Logins and sessions per day.")] = 20,
     users: Annotated[int, typer.Option(min=2, help="The number of accounts.")] = 1000,
+    hosts: Annotated[int, typer.Option(min=1, max=9, help="Grow to this many hosts first.")] = 1,
 ) -> None:
     """Age a host with a following backup, and check that all still works and nothing has grown."""
     with tempfile.TemporaryDirectory(prefix="stele-aging-") as name:
         notes = [*machine(Path(name))]
-        with closing(AgingHost(Path(name))) as host:
+        with closing(AgingHost(Path(name), hosts)) as host:
             try:
                 lines = [*_live(host, days - days % _STEP_DAYS, logins, users)]
             except (ClusterError, SteleError) as error:
@@ -194,5 +216,6 @@ def aging(
 
 if __name__ == "__main__":
     if not is_aging():
-        sys.exit(run_aging(__spec__.name))
+        is_grown = re.search(r"--hosts[= ](?!1\b)", " ".join(sys.argv)) is not None
+        sys.exit(run_aging(__spec__.name, peers.PRIVATE_NETWORK * is_grown))
     run("aging", aging)

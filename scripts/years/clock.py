@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +31,7 @@ def is_aging() -> bool:
     return _VARIABLE in os.environ
 
 
-def run_aging(module: str) -> int:
+def run_aging(module: str, prefix: Sequence[str] = ()) -> int:
     """Run a script again with this process's arguments, and return its exit code."""
     with tempfile.TemporaryDirectory(prefix="stele-clock-") as name:
         library, age = Path(name, "age.so"), Path(name, "age")
@@ -40,7 +41,7 @@ def run_aging(module: str) -> int:
         environment = os.environ | {"LD_PRELOAD": str(library), _VARIABLE: str(age)}
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         with subprocess.Popen(
-            [sys.executable, "-m", module, *sys.argv[1:]], env=environment
+            [*prefix, sys.executable, "-m", module, *sys.argv[1:]], env=environment
         ) as run:
             try:
                 return run.wait()

@@ -79,9 +79,10 @@ def checking_start(disk, node_keys):
         assert disk.all_bytes() == before, f"I93: {disk.name} lacks a key, and changes its files"
         raise
     except DatabaseCorrupt:
-        assert not lacking, f"I93: {disk.name} lacks a key, and sets its database aside"
+        assert not lacking, f"I93: {disk.name} lacks a key, and reports corruption"
         raise
-    assert not lacking, f"I93: {disk.name} starts without the key of its page {lacking[0]}"
+    what = "starts, with its database or with an empty one"
+    assert not lacking, f"I93: {disk.name} lacks a key for its page {lacking[0]}, and {what}"
 
 
 def unused_keys(machine):

@@ -12,6 +12,7 @@ ACCEPTED = {
         ),
     },
     "4734d9cc": {
+        "create with *: outcome.result.replayed was True,": "The client had met its own hedge.",
         "* under fake timers, *: failed with no end,": "The call outlasted its deadline.",
         "get of nothing *: failed with *, and fails with [Nn]ot*[Ff]ound": (
             "The client lost the response under gevent, fake timers or a stub of fetch."

@@ -8,10 +8,11 @@ globalThis.fetch = new Function("real", `return ${process.argv[3]}`)(real);
 async function run({ url, steps: [preparation, call], has_default_attempts }) {
   const options = has_default_attempts ? { deadlineMs: PATIENT.deadlineMs } : PATIENT;
   const [client, evaluate] = [new Stele(url, options), evaluator()];
+  const startedAt = performance.now();
   // A client hedges only after its first response.
   await evaluate(client, "c.create(T)");
   const prepared = await evaluate(client, preparation);
-  await real(`${url}/arm`);
+  await real(`${url}/arm/${(performance.now() - startedAt) / 1000}`);
   return { result: (await evaluate(client, call, prepared)) ?? null };
 }
 

@@ -4,6 +4,7 @@ import inspect
 import json
 import logging
 import sys
+import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -61,8 +62,10 @@ async def _call(client, plan):
         return await value if inspect.isawaitable(value) else value
 
     preparation, call = plan["steps"]
+    started_s = time.monotonic()
     # A client hedges only after its first response.
     await evaluate("c.create(T)")
     names["p"] = await evaluate(preparation)
-    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{plan['url']}/arm").close()
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    direct.open(f"{plan['url']}/arm/{time.monotonic() - started_s}").close()
     return {"result": msgspec.to_builtins(await evaluate(call))}

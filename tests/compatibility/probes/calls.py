@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.compatibility.probes.outcomes import PATIENCE_S, has_failed, shape
-from tests.compatibility.probes.proxy import NETWORKS, SLOW_NETWORK, SLOW_RESPONSE, Proxy
+from tests.compatibility.probes.proxy import LOSSY, NETWORKS, SLOW_NETWORK, SLOW_RESPONSE, Proxy
 
 
 class Call(NamedTuple):
@@ -120,6 +120,9 @@ def _split(runtime, call, network, outcome):
         return
     if call == _ERASURE and not has_failed(outcome):
         outcome["result"] |= dict.fromkeys(outcome["result"].keys() & _PROGRESS_OF_ERASURE)
+    if (call, network) == ("create", LOSSY) and not has_failed(outcome):
+        # A retry reports this, but a hedge that a busy machine has caused does not.
+        outcome["result"]["replayed"] = None
     yield f"{call} with {runtime}, {network}", outcome if has_failed(outcome) else shape(outcome)
 
 

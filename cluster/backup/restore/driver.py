@@ -46,6 +46,7 @@ from cluster.backup.restore.identity import (
 from cluster.backup.restore.restoring import RecordToRestore, Restorer, documents_then_tombstones
 from cluster.backup.restore.salvaging import Losses, losses_of, salvage
 from cluster.backup.restore.takeover import require_unchanged
+from cluster.backup.writer.running import now_ms
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.terminal import Report, progress_bars
 from kvnode.views import routes
@@ -162,7 +163,7 @@ def check_restorable(backup: Backup, options: RestoreOptions) -> Backup:
         if problem:
             raise UsageError(f"{backup.storage} {problem}. {_MANUAL_RESTORE_ADVICE}")
     if options.salvage and not backup.is_verified:
-        return salvage(backup)
+        return salvage(backup, now_ms())
     return check_backup_intact(backup)
 
 

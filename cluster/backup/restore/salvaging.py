@@ -13,6 +13,8 @@ Rules
 3. If any of those indexes is damaged too, the file may have changed every id in the partitions in
    which it has lost lines.
 4. An intact data file needs no index, so a damaged index alone withholds nothing.
+5. A document whose bucket has expired does not count as lost. An update during a clean-up can copy
+   its index entry, which looks like a new line once the earlier layers no longer have it.
 """
 
 import dataclasses
@@ -29,7 +31,7 @@ from cluster.backup.format.manifest import BackupLayer, LayerPart
 from cluster.backup.format.reading import Backup, document_id_of
 from cluster.backup.format.rescuing import Remains, live_ids, rescue
 from cluster.backup.storage.backends import BackupError
-from kvnode.views.backup import DELETED, BackupLine, MerkleTreeRange
+from kvnode.views.backup import DELETED, EXPIRING, BackupLine, MerkleTreeRange
 from kvnode.views.formatting import format_count
 
 
@@ -95,8 +97,11 @@ def losses_of(backup: Backup) -> Losses | None:
     return backup.losses if isinstance(backup, SalvagedBackup) else None
 
 
-def salvage(backup: Backup) -> Backup:
-    """Verify a backup, and return all of it that is safe to restore. Raises BackupError."""
+def salvage(backup: Backup, now_ms: int = 0) -> Backup:
+    """Verify a backup, and return all of it that is safe to restore. Raises BackupError.
+
+    ``now_ms`` only affects the count of lost documents (rule 5).
+    """
     manifest = backup.manifest
     while True:
         fixed = Backup(backup.storage, manifest)
@@ -108,8 +113,9 @@ def salvage(backup: Backup) -> Backup:
         return Backup(backup.storage, manifest, backup.may_change_concurrently, is_verified=True)
     substitutes = {name: left.lines for name, left in remains.items()}
     rescued = SalvagedBackup(backup.storage, manifest, is_verified=True, substitutes=substitutes)
+    first_bucket = manifest.time_for_expiry_ms(now_ms) // manifest.bucket_ms
     gaps = [
-        _measure_gap(rescued, position, part, left, faults)
+        _measure_gap(rescued, position, part, left, faults, first_bucket)
         for position, layer in enumerate(manifest.layers)
         for part in layer.parts
         if (left := remains.get(part.data.name)) and left.incomplete
@@ -140,7 +146,12 @@ def _count_lost(gaps: Sequence[_Gap], withheld: Collection[bytes]) -> int | None
 
 
 def _measure_gap(
-    backup: Backup, position: int, part: LayerPart, remains: Remains, faults: Collection[str]
+    backup: Backup,
+    position: int,
+    part: LayerPart,
+    remains: Remains,
+    faults: Collection[str],
+    first_bucket: int,
 ) -> _Gap:
     partitions = range(part.first_partition, part.last_partition + 1)
     layers = backup.manifest.layers
@@ -157,7 +168,8 @@ def _measure_gap(
     if indexes.isdisjoint(faults) and own.kind == "records":
         # An index that has become unreadable since is damaged too (rule 3).
         with suppress(BackupError):
-            return _Gap(partitions, *_compare_indexes(backup, earlier, own, partitions), superseded)
+            changed, live = _compare_indexes(backup, earlier, own, partitions, first_bucket)
+            return _Gap(partitions, changed, live, superseded)
     return _Gap(remains.incomplete, None, None, superseded)
 
 
@@ -171,18 +183,28 @@ def _within(layers: Sequence[BackupLayer], partitions: range) -> list[BackupLaye
 
 
 def _compare_indexes(
-    backup: Backup, earlier: Sequence[BackupLayer], own: BackupLayer, partitions: range
+    backup: Backup,
+    earlier: Sequence[BackupLayer],
+    own: BackupLayer,
+    partitions: range,
+    first_bucket: int,
 ) -> tuple[set[bytes], set[bytes]]:
-    """Return the ids that a layer has changed (rule 2), and the live ones among them."""
+    """Return the ids that a layer has changed (rule 2), and the live ones among them.
+
+    The documents in the buckets before ``first_bucket`` have expired.
+    """
     before, changed = Index(backup.storage, earlier), set[bytes]()
     written: defaultdict[int, RecordDigests] = defaultdict(dict)
     ranges = Index(backup.storage, [own]).record_digests_by_tree_range(partitions)
     for tree_range, records in ranges.items():
         old = before.records(tree_range)
-        written[tree_range.family].update(records.items() - old.items())
+        new = dict(records.items() - old.items())
+        changed.update(new)
+        if tree_range.family != EXPIRING or tree_range.first_leaf_or_bucket >= first_bucket:
+            written[tree_range.family] |= new
         if not _lists_tombstones(tree_range):
             changed |= old.keys() - records.keys()
-    return changed.union(*written.values()), live_ids(written)
+    return changed, live_ids(written)
 
 
 def _lists_tombstones(tree_range: MerkleTreeRange) -> bool:

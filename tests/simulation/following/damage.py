@@ -67,7 +67,9 @@ def judge_damage(watch, names, chance, met):
         if is_restorable:
             watch.violated("I112", "a backup is restored without its manifest")
         return
-    backup = salvaging.salvage(_open(broken))
+    # A follower's clock that is behind dates its layers before an expiry that has happened.
+    now_ms = BOUNDS.start_ms + 1000 * (min(watch.lost_s, watch.now_s()) + BOUNDS.clock_error_s)
+    backup = salvaging.salvage(_open(broken), int(now_ms))
     restored = {
         line.id: line.content for line in backup.newest_records() if line.content is not None
     }
@@ -87,8 +89,6 @@ def judge_damage(watch, names, chance, met):
     lost = live - restored.keys() - withheld
     newest_ms = max((layer.complete_to_ms for layer in backup.manifest.layers), default=0)
     withheld = {key for key in withheld if not _has_ended(left[key][1], newest_ms)}
-    # A follower's clock that is behind dates its layers before an expiry that has happened.
-    now_ms = BOUNDS.start_ms + 1000 * (min(watch.lost_s, watch.now_s()) + BOUNDS.clock_error_s)
     current = [key for key in withheld if not _has_ended(left[key][1], now_ms)]
     # An incomplete update may leave a deleted document in the index of the live ones too. Its later
     # removal from there looks like a new line.

@@ -14,7 +14,14 @@ from cluster.backup.keys.key_file import NO_KEYS
 from cluster.backup.restore.salvaging import Losses, losses_of, salvage
 from cluster.backup.storage.backends import DirectoryStorage, ManifestDamaged
 from tests.support.backups import new_keys
-from tests.support.layered_backups import LayeredBackup, documents, erased, flip_bit
+from tests.support.layered_backups import (
+    BUCKET_MS,
+    NOW_MS,
+    LayeredBackup,
+    documents,
+    erased,
+    flip_bit,
+)
 
 COUNT = 200
 
@@ -119,6 +126,14 @@ def test_other_file_in_place_of_the_erasures_restores_nothing_erased(storage, ha
     backup = salvage(backup)
     assert not [*backup.newest_records()]
     assert losses_of(backup).withheld == 1
+
+
+def test_document_whose_bucket_has_expired_is_not_lost(storage):
+    lines = documents(2, Random(0))
+    part = LayeredBackup(storage).add_layer([lines[0], replace(lines[1], expires_at_ms=NOW_MS + 1)])
+    (storage.path / part.data.name).unlink()
+    for now_ms, lost in ((NOW_MS, 2), (NOW_MS + BUCKET_MS, 1)):
+        assert losses_of(salvage(open_backup(storage), now_ms)).lost == lost
 
 
 def test_manifest_is_corrected_only_by_a_salvage_and_only_for_one_bit(storage):

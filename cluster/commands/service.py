@@ -12,8 +12,10 @@ from cluster.commands.options import (
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.local import launch
+from cluster.local.owner import become, keep_readable
 from cluster.local.supervisor import read_node_file, supervise_host_nodes
 from cluster.terminal import create_console
+from kvnode.config.ownership import Owner, find_owner
 from kvnode.errors import CannotStart
 from kvnode.views.pasting import DEFAULT_NODE_FILE_PATH
 
@@ -49,9 +51,16 @@ def run(
                 f"{file} is a local cluster with its own data and settings. Omit --directory and "
                 "--config."
             )
+        if owner := find_owner(file):
+            become(owner, [file])
         raise typer.Exit(launch.run_cluster_in_foreground(ClusterDirectory(file), create_console()))
     if directory is None:
         raise UsageError("no data directory given. Pass --directory DIR.")
+    owner = find_owner(directory)
+    # Root may also run nodes of its own in a directory that another user owns.
+    if owner and any(path.lstat().st_uid == owner.uid for path in (file, *directory.iterdir())):
+        config = config and keep_readable(config, owner)
+        become(owner, [file, directory])
     raise typer.Exit(supervise_host_nodes(file, directory, config))
 
 
@@ -87,6 +96,4 @@ def migrate(
 def _become_owner_of(directory: Path) -> None:
     """Give up root's privileges, because a node could not open the files that root creates."""
     if os.geteuid() == 0 and directory.exists() and (found := directory.stat()).st_uid:
-        os.setgroups([])
-        os.setgid(found.st_gid)
-        os.setuid(found.st_uid)
+        become(Owner(found.st_uid, found.st_gid), [directory])

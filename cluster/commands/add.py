@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -16,6 +16,8 @@ from cluster.errors import UsageError, translate_keyboard_interrupt
 from cluster.hosts import growth, members
 from cluster.hosts.plan import HostSpec, parse_host_spec
 from cluster.local.preparation import is_running
+
+_REPEAT_WITH_WAIT: Final = "once the hosts run, repeat this command without --no-wait"
 
 
 def add(
@@ -68,10 +70,13 @@ def _open_to_first_peers(
         absent = growth.write_node_files(call.cluster, plan)
     for file, host in absent.items():
         print_deploy_steps(call, file, host.nodes[0].host)
-    if absent and not wait:
-        call.report("once the hosts run, repeat this command without --no-wait")
-        names = [node.id for host in absent.values() for node in host.nodes]
-        _print_pending(call, [*absent], names, "planned")
+    if not wait:
+        # Converting now would leave the node without peers and without its check for a rollback.
+        call.report(_REPEAT_WITH_WAIT)
+        names = [node.id for host in plan.hosts for node in host.nodes]
+        _print_pending(
+            call, [call.var.node_file(host.name) for host in plan.hosts], names, "planned"
+        )
         return False
     growth.wait_for_hosts(call.cluster, plan, call)
     growth.open_to_peers(call.cluster, plan, call)
@@ -93,7 +98,7 @@ def _add_to_first_host(
         jobs.follow_layout_change(cluster, region, layout.epoch, call.console)
     files, names = _stage(call, new, per_host, copies)
     if not wait:
-        call.report("once the hosts run, repeat this command without --no-wait")
+        call.report(_REPEAT_WITH_WAIT)
         _print_pending(call, files, names, "staged")
         return
     if names:

@@ -128,12 +128,15 @@ class _Start:
                 require_new_target(storage)
         if action is Action.REFUSE:
             self._refuse(reason, manifest, f"{storage} has no backup")
+        peers = self._find_running_nodes(storage, manifest)
+        if self._options.advertise and not peers:
+            raise UsageError(f"{storage} has no other hosts to rejoin. Omit --advertise.")
         if manifest is None:
             node = foreground.prepare(var, self._options, print_stderr)
             self._set_up_keys()
         else:
             identity = require_identity(var, storage, manifest)
-            if peers := self._find_running_nodes(storage, manifest):
+            if peers:
                 how = identity, self._ca_key_file, self._options
                 serve_peers.replace_first_host(var, storage, manifest, peers, *how)
                 return self.with_peers()
@@ -144,8 +147,10 @@ class _Start:
         _warn(describe_shared_disk(self._target, var))
         return node
 
-    def _find_running_nodes(self, storage: Storage, manifest: Manifest) -> list[NodeSettings]:
-        if self._wishes.rehearse:
+    def _find_running_nodes(
+        self, storage: Storage, manifest: Manifest | None
+    ) -> list[NodeSettings]:
+        if manifest is None or self._wishes.rehearse:
             return []
         return serve_peers.find_running_nodes(storage, manifest, self._options)
 

@@ -21,6 +21,7 @@ Rules
 
 import socket
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -70,6 +71,9 @@ def is_single_node(cluster: Cluster) -> bool:
     """Return whether a cluster is a served node without peers. Raises CommandError."""
     var = cluster.var
     if var.has_grown:
+        # A command that was interrupted may have left the node in its restart.
+        is_served = partial(processes.file_lock_holder_pid, var.foreground_lock_file)
+        foreground.wait_until_ready(cluster.file.node[0], lambda: bool(is_served()))
         return len(jobs.fetch_current_layout(cluster, cluster.regions[0]).own_region_layout.ids) < 2
     if var.is_remote:
         return False

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing
+from functools import partial
 
 import pytest
 import stele
@@ -95,6 +96,11 @@ class Site(Served):
         super().close()
 
 
+def is_listening(port):
+    with socket.socket() as probe:
+        return not probe.connect_ex((HOST, port))
+
+
 @pytest.fixture(scope="module")
 def single(tmp_path_factory):
     with closing(Site(tmp_path_factory.mktemp("growth"))) as site:
@@ -132,6 +138,10 @@ def grown(single):
     single.stele(*ADD, "--no-wait")
     for name in ("a2", "a3"):
         single.start_peer(name)
+    for port in (single.port + 3, single.port + 6):
+        wait_until(partial(is_listening, port), WITHIN_S)
+    single.stele(*ADD, "--no-wait")
+    assert not single.var.has_grown
 
     def kill_after(owner, name):
         step = getattr(owner, name)
@@ -232,3 +242,8 @@ def test_the_saved_files_bring_a_lost_first_host_back(grown, monkeypatch):
     for name in ("a2", "a3"):
         grown.kill_peer(name)
     assert "add --alone" in prepare("last", *SAVED, exit_code=2)
+    assert "Omit --advertise" in prepare("last", *SAVED, "--alone", exit_code=2)
+    port = "--port", str(grown.port)
+    grown.stele("serve", "last", *SERVE, *SAVED, *port, "--alone", "--prepare-only")
+    grown.start("last", *SERVE)
+    require_all_documents(grown)

@@ -47,6 +47,12 @@ def find_owner(directory: Path) -> Owner | None:
         return Owner(found.st_uid, found.st_gid)
 
 
+def is_within_service(directory: Path) -> bool:
+    """Return whether ``acting_as_owner`` may have an effect on the files of a directory."""
+    absolute = directory.absolute()
+    return any(map(find_owner, (absolute, *absolute.parents)))
+
+
 def has_cluster_file(directory: Path) -> bool:
     return any(_lstat(directory / name) for name in _CLUSTER_FILES)
 

@@ -34,7 +34,7 @@ from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.steps import Steps
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.spool import Spool, SpooledFile
-from kvnode.config.ownership import acting_as_owner
+from kvnode.config.ownership import acting_as_owner, is_within_service
 from kvnode.storage.disk import SYSTEM_FILE_NAMES, replace_file, sync_directory
 
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
@@ -286,6 +286,10 @@ class DirectoryStorage(Storage):
     def location(self) -> str:
         return os.path.abspath(self.path)  # noqa: PTH100 (resolving links hangs on a dead share)
 
+    @cached_property
+    def _is_services(self) -> bool:
+        return is_within_service(self.path)
+
     def open(self, name: str) -> IO[bytes]:
         with acting_as_owner(self.path / name):
             return (self.path / name).open("rb")
@@ -294,7 +298,7 @@ class DirectoryStorage(Storage):
         if name.endswith(ENCRYPTED_SUFFIX):
             return super().read_at(name, offset, size)
         # An erasure reads every tree range, and a buffered file takes several times as long.
-        with acting_as_owner(self.path / name):
+        with acting_as_owner(self.path / name) if self._is_services else nullcontext():
             descriptor = os.open(f"{self.path}/{name}", os.O_RDONLY)
         try:
             return os.pread(descriptor, size, offset)

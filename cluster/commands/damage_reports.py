@@ -24,14 +24,13 @@ def record_state(call: Invocation, location: str, *, is_damaged: bool) -> None:
 
 def withdraw_if_reported(call: Invocation, location: str, as_of_ms: int) -> None:
     """Withdraw any report about a backup that was intact, or absent, at ``as_of_ms``."""
-    if not call.var.has_cluster():
-        return
+    is_noted = damage.is_noted(call.var, location)
     try:
-        if damage.is_noted(call.var, location) or damage.is_reported(call.cluster, location):
+        if call.var.has_cluster() and (is_noted or damage.is_reported(call.cluster, location)):
             damage.withdraw(call.cluster, call.var, location, as_of_ms)
-    except (CommandError, ConfigError) as error:
-        # A backup is often verified while its cluster is down, and has seldom been reported.
-        if damage.is_noted(call.var, location):
+    except (CommandError, ConfigError, OSError) as error:
+        # A backup is often verified without access to its cluster, and has seldom been reported.
+        if is_noted:
             _warn(location, error)
 
 

@@ -18,6 +18,7 @@ from cluster.commands.install_joined import JoinedHost
 from cluster.commands.options import Reporter
 from cluster.commands.serve_backup import parse_target
 from cluster.commands.service import DATA_DIRECTORY, DEFAULT_NODE_FILE
+from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError, explain_write_errors, translate_keyboard_interrupt
 from cluster.hosts.plan import parse_certificate_names
 from cluster.install import changes, checks, earlier
@@ -116,6 +117,8 @@ def install(
     interrupted installation, and adopts a unit from `stele unit`.
     """
     checks.check_host()
+    # Suggested commands must not address ./var.
+    call.var = ClusterDirectory(DATA_DIRECTORY)
     # The service must be able to read what root creates. Secrets get their own modes.
     os.umask(0o022)
     program = program or own_program()
@@ -132,6 +135,8 @@ def install(
     kept = {option: value for option, value in kept.items() if value is not None}
     with _only_installation():
         host = _choose_host(program, node_file, kept, once)
+        if isinstance(host, FirstHost):
+            call.var = ClusterDirectory(host.cluster)
         for line in checks.check_adoption(host.earlier_unit):
             call.warn(
                 f"stele: the new unit replaces {line}. To keep that value, put it into a drop-in "
@@ -169,7 +174,7 @@ def _choose_host(
     elif old is None:
         raise UsageError(
             "no backup given. Pass --backup with a directory on another disk or "
-            "s3://BUCKET/PREFIX, or pass the node file from `stele add`."
+            "s3://BUCKET/PREFIX, or pass this host's node file."
         )
     return FirstHost(program, served._replace(**kept), old, once)
 

@@ -115,8 +115,8 @@ class JoinedHost:
         state = (
             "and is ready."
             if self._is_ready
-            else "but is not ready yet. A new host waits until `stele add`\nadmits it. Check "
-            "`stele status` where you ran that command."
+            else "but is not ready yet. A new host waits for its peers to\nadmit it. Check "
+            "`stele status` on the first host, or with an operator's file."
         )
         lines = [f"This host runs {format_list(self._names)}, {state}"]
         lines += [

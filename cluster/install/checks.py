@@ -42,8 +42,8 @@ def check_host() -> None:
         raise UsageError("only root can install the service. Run this command with sudo.")
     if not _SYSTEMD_RUNS.is_dir():
         raise UsageError(
-            "systemd does not run on this host. Have your own supervisor run `stele serve DIR "
-            "--secure --no-token --backup TARGET` (see docs/one-host.md)."
+            "systemd does not run on this host. To use another supervisor, see "
+            "docs/reference/installation.md."
         )
     for program, package in _PACKAGE_BY_PROGRAM.items():
         if find_program(program) is None:
@@ -111,7 +111,7 @@ def check_node(served: Served, own: ClusterSettings | None, *, is_started: bool)
         ports = node_ports(planned.node)
         check_ports_free(
             [(ANY_IPV4 if served.public else host, port, name) for host, port, name in ports],
-            "`stele down` if it is a node" if own else "choose other ports with --port",
+            "run `stele down` if that is this node" if own else "choose other ports with --port",
         )
 
 

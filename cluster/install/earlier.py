@@ -81,7 +81,7 @@ def _parse_service(settings: dict[str, str]) -> Served | Joined:
         return Joined(Path(found[1]))
     words = _words(command)
     if "serve" not in words[:-1]:
-        raise ValueError("it does not run `stele serve DIR`")
+        raise ValueError("it runs no node")
     return _parse_serve(*words[words.index("serve") + 1 :])
 
 

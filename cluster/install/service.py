@@ -72,8 +72,7 @@ def run_as_service(program: Path, words: Sequence[str], keys: Mapping[str, Path]
     if done.returncode:
         sys.stderr.write(done.stdout)
         raise CommandError(
-            f"the installation has stopped, because `stele {words[0]}` failed. Fix the cause "
-            "above, and install again.",
+            "the installation has stopped. Fix the cause above, and install again.",
             max(done.returncode, 1),
         )
 
@@ -141,7 +140,7 @@ class Start:
             if time.monotonic() > deadline_s:
                 raise _failure(
                     f"gave up after waiting {_WAIT_S:g} s until {goal} ({missing}). The service "
-                    "keeps trying; check it with `stele doctor`"
+                    "keeps trying"
                 )
             time.sleep(_POLL_INTERVAL_S)
 

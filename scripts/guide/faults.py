@@ -34,7 +34,8 @@ _KILL_DELAY_MAX_S: Final = 0.05
 def _expect_no_change(host: Machine, command: str, message: str, *, fails: bool = True) -> None:
     before = host.run(_LIST_FILES)
     done = host.try_run(command)
-    is_clear = message in " ".join(done.stdout.split()) and "Traceback" not in done.stdout
+    printed = " ".join(done.stdout.split())
+    is_clear = message in printed and not re.search("Traceback|--cluster var", printed)
     expect(is_clear, f"`{command}` reports {message!r}:\n{done.stdout}")
     expect(bool(done.returncode) == fails, f"`{command}` does not exit with {done.returncode}")
     changed = {*before.splitlines()} ^ {*host.run(_LIST_FILES).splitlines()}

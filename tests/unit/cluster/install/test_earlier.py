@@ -63,7 +63,7 @@ def test_recognises_the_unit_of_a_node_file():
     [
         ("--secure", "--secure --as-is", "would drop its option --as-is"),
         ("User=stele", "User=www", "its user is not stele"),
-        (" serve ", " up ", "does not run `stele serve DIR`"),
+        (" serve ", " up ", "runs no node"),
         ("--secure", "'--secure", "closing quotation"),
     ],
 )

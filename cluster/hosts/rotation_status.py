@@ -141,7 +141,11 @@ def _mixed_tenant_findings(
     for name, tenants in tenants_by_token_name(issued, now_s).items():
         if len(tenants) > 1:
             others = [tenant or "_default" for tenant in tenants]
-            yield make_finding("token-tenants", f"token {name}", others=others, arguments=name)
+            # One name for each customer's tenant may be intended, and must not fail the doctor.
+            severity = Severity.WARNING if "" in tenants else Severity.NOTE
+            yield make_finding(
+                "token-tenants", f"token {name}", severity=severity, others=others, arguments=name
+            )
 
 
 def token_arguments(use: TokenUse) -> str:

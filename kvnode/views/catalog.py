@@ -354,7 +354,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "Tokens of one name were issued for different tenants. An application that was "
                 "switched from one to another neither finds nor erases its earlier documents, "
                 "although its erasures succeed. Repeat those erasures with `stele erase --tenant`. "
-                "`stele token renew` never changes the tenant."
+                "`stele token renew` never changes the tenant. This is only a note unless one of "
+                "them is the default tenant, as after a forgotten --tenant."
             ),
             degrades_cluster=False,
         ),

@@ -106,3 +106,7 @@ def test_a_name_with_two_tenants_gets_warnings(node, tmp_path):
     assert "token-tenants" in codes()
     node.stele("token", "revoke", "app")
     assert "token-tenants" not in codes()
+    for tenant in ("shop", "blog"):
+        node.stele("token", "new", "each", "--tenant", tenant)
+    findings = json.loads(typed(["doctor", "-o", "json"], node.root)[1])["findings"]
+    assert [each["severity"] for each in findings if each["code"] == "token-tenants"] == ["note"]

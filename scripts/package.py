@@ -233,7 +233,7 @@ def main() -> None:
         pack(Path(scratch), to)
     print(
         f"dist/stele.pyz ({to.stat().st_size / 1e6:.0f} MB) installs Stele on hosts with Python "
-        f"{versions[0]} to {versions[-1]}: python3 stele.pyz /opt/stele"
+        f"{versions[0]} to {versions[-1]}: python3 stele.pyz install"
     )
 
 

@@ -25,6 +25,7 @@ from cluster.install.users import (
     service_can_access,
     service_user,
 )
+from cluster.terminal import print_stderr
 from kvnode.storage.disk import replace_file, sync_directory
 
 #: Gets a copy of each file that the operator may have edited, before it is replaced.
@@ -110,6 +111,10 @@ def restored_backup(path: Path, *, may_be_in_use: bool) -> Iterator[Change]:
             return
         if may_be_in_use:
             _require_no_follower(path)
+            print_stderr(
+                f"stele: the old host had another user id, so it can no longer read {path}, and "
+                "would not notice that it was replaced. Make sure that it stays off."
+            )
         # Meanwhile, nobody else can change the files, and an interruption leaves all readable.
         os.chown(path, 0, 0)
         user = service_user()

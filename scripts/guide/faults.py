@@ -94,6 +94,8 @@ def reject_installations(setting: Setting) -> None:
 
     # The first host serves its own data again, after another one has continued its backup.
     first.run("systemctl stop stele")
+    # With the same user id on both hosts, the first one can still read the backup.
+    host.run("userdel stele; userdel other")
     host.run(f"{_PROGRAM} {new} --backup-key recovery.key; systemctl stop stele")
     printed = first.run("stele install", exit_code=1)
     expect("must not serve" in printed, f"a replaced host shows why it fails:\n{printed}")

@@ -16,7 +16,7 @@ from cluster.local.foreground import ServeOptions
 from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.formatting import format_list
+from kvnode.views.formatting import format_count, format_list
 
 
 def has_several_nodes(manifest: Manifest) -> bool:
@@ -38,7 +38,8 @@ def find_running_nodes(
         raise UsageError(f"{_describe(storage, running)}. Stop them first, or omit --alone.")
     if not (running or options.alone):
         places = format_list([f"{node.host} port {node.ops_port}" for node in members])
-        problem = f"{storage} is the backup of {len(members)} nodes, and none responds at {places}"
+        nodes = format_count(len(members), "node")
+        problem = f"{storage} is the backup of {nodes}, and none responds at {places}"
         if options.needs_peers:
             raise UsageError(
                 f"{problem}. If any of them still runs, let this host reach it. If all are lost, "

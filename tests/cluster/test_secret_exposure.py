@@ -340,7 +340,7 @@ OTHER_COMMANDS = {
     *("up", "down", "clean", "start", "stop", "logs", "config", "replace", "trust", "clocks"),
     *("drain", "restart", "layout", "leave", "forget", "wiped", "upgrade", "region", "cluster"),
     *("run", "unit", "add", "renew", "rotate", "operator", "token", "tenant", "capacity", "edge"),
-    *("prometheus", "secret create", "serve", "node-keys"),
+    *("prometheus", "secret create", "serve", "node-keys", "install"),
 }
 
 

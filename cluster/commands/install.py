@@ -142,7 +142,10 @@ def install(
                 f"stele: the new unit replaces {line}. To keep that value, put it into a drop-in "
                 "with `systemctl edit stele`."
             )
-        steps = [*_program_changes(program, host.cluster), *host.plan()]
+        # The plan checks the backup's location, so it is made first.
+        plan = [*host.plan()]
+        restored = host.restored_directory if isinstance(host, FirstHost) else None
+        steps = [*changes.new_user(restored), *_program_changes(program, host.cluster), *plan]
         result = {"changes": [step.summary for step in steps], "dry_run": dry_run}
         if dry_run:
             call.write(result, _describe_dry_run(steps))
@@ -194,7 +197,6 @@ def _only_installation() -> Iterator[None]:
 
 def _program_changes(program: Path, cluster: Path) -> Iterator[Change]:
     """These come first, so that the advice of a failed restore works as printed."""
-    yield from changes.new_user()
     yield from changes.directory(DEFAULTS_FILE.parent)
     yield from changes.file(DEFAULTS_FILE, format_variables({"STELE_CLUSTER": str(cluster)}))
     if not PROGRAM_LINK.is_symlink() and program != PROGRAM_LINK:

@@ -54,6 +54,11 @@ class FirstHost:
         self.cluster = served.directory
         self._unit, self.earlier_unit = _unit(program, served), _unit(program, old or served)
 
+    @property
+    def restored_directory(self) -> Path | None:
+        backup = self._served.backup
+        return Path(backup) if backup and self._once.key_file and not is_url(backup) else None
+
     def plan(self) -> Iterator[Change]:
         """Run the checks, and yield the changes. Raises CommandError."""
         served, old, once = self._served, self._old, self._once

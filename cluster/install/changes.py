@@ -20,6 +20,7 @@ from cluster.errors import CommandError
 from cluster.install.users import (
     SERVICE_USER,
     acting_as,
+    choose_uid,
     find_service_user,
     owner_of,
     service_can_access,
@@ -74,9 +75,12 @@ def read_text(path: Path) -> str:
     return path.read_text(encoding="utf-8", errors="replace") if path.exists() else ""
 
 
-def new_user() -> Iterator[Change]:
+def new_user(restored: Path | None) -> Iterator[Change]:
+    """Create the service's user. ``restored`` is the directory of a backup to restore."""
     if find_service_user() is None:
-        options = "--system", "--user-group", "--shell=/usr/sbin/nologin"
+        options = ["--system", "--user-group", "--shell=/usr/sbin/nologin"]
+        if uid := choose_uid(owner_of(restored).uid if restored else None):
+            options.append(f"--uid={uid}")
         yield command("useradd", *options, SERVICE_USER)
 
 

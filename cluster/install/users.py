@@ -10,6 +10,8 @@ from typing import Final
 from kvnode.config.ownership import Owner
 
 SERVICE_USER: Final = "stele"
+#: Far from both ends of the system range, where useradd and adduser allocate ids.
+DEFAULT_UID: Final = 753
 #: Until the service's user exists, this one has the same rights.
 _NOBODY: Final = Owner(65534, 65534)
 
@@ -27,6 +29,20 @@ def service_user() -> Owner:
     user = find_service_user()
     assert user is not None
     return user
+
+
+def choose_uid(backup_owner: int | None) -> int | None:
+    """Return the id for a new service user, or None if each suitable one is taken.
+
+    A replaced host learns from the backup that it must not serve. It can only read that as long as
+    the files keep their owner, so all hosts of a backup should use one id.
+    """
+    for uid in (backup_owner or DEFAULT_UID, DEFAULT_UID):
+        try:
+            pwd.getpwuid(uid)
+        except KeyError:
+            return uid
+    return None
 
 
 def groups_of(user: Owner) -> list[int]:

@@ -82,7 +82,7 @@ def reject_installations(setting: Setting) -> None:
         _expect_no_change(host, command, message)
 
     # Only a restore itself finds the old host alive. That host must keep its backup's files.
-    host.run("useradd --system other")
+    story.take_service_uid(host)
     printed = host.run(f"{_PROGRAM} {restore} --backup-key recovery.key", exit_code=1)
     expect("its cluster still runs" in printed, f"the restore finds the old host:\n{printed}")
     host.run("test ! -e /etc/systemd/system/stele.service")
@@ -94,8 +94,8 @@ def reject_installations(setting: Setting) -> None:
 
     # The first host serves its own data again, after another one has continued its backup.
     first.run("systemctl stop stele")
-    # With the same user id on both hosts, the first one can still read the backup.
-    host.run("userdel stele; userdel other")
+    # Although the hosts have different users, the first one can still read the backup.
+    host.run("userdel stele; userdel other; useradd --system another")
     host.run(f"{_PROGRAM} {new} --backup-key recovery.key; systemctl stop stele")
     printed = first.run("stele install", exit_code=1)
     expect("must not serve" in printed, f"a replaced host shows why it fails:\n{printed}")
@@ -143,7 +143,7 @@ def kill_installations(setting: Setting) -> None:
 
     host.power_off()
     host = setting.new_host("restored", FIRST, "recovery.key", "ca.key")
-    host.run("useradd --system other")
+    story.take_service_uid(host)
     kill_at_each_step(host, setting.guide("one-host.md", "Restore after a loss")[0])
     setting.check_application("killed restore")
 

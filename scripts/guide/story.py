@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from cluster.install.users import DEFAULT_UID
 from scripts.guide.machines import Machine
 from scripts.guide.setting import FIRST, TOKEN_FILE, Setting
 from scripts.stage.cluster import wait_until
@@ -91,10 +92,14 @@ def _check_failed_night(setting: Setting, host: Machine) -> None:
     host.run("stele doctor")
 
 
+def take_service_uid(host: Machine) -> None:
+    """Make the service's user get another id than it has on the other hosts."""
+    host.run(f"useradd --system --uid={DEFAULT_UID} other")
+
+
 def _restore(setting: Setting) -> Machine:
     host = setting.new_host("restored", FIRST, "recovery.key", "ca.key")
-    # The service's user then gets another id than it had on the lost host.
-    host.run("useradd --system other")
+    take_service_uid(host)
     restore, check = setting.guide(_PAGE, "Restore after a loss")
     host.run(setting.with_credentials(restore))
     setting.check_application("restore")

@@ -63,3 +63,22 @@ def test_handing_over_a_backup_follows_no_link(tmp_path, monkeypatch):
     assert apply(changes.restored_backup(layer.parent, may_be_in_use=False))
     assert {path.lstat().st_uid for path in (layer.parent, layer, *layer.iterdir())} == {777}
     assert {path.stat().st_uid for path in (others, others / "file")} == {0}
+
+
+@pytest.mark.parametrize(
+    ("owner", "taken", "options"),
+    [
+        (None, {999}, ["--uid=753"]),
+        (0, {0}, ["--uid=753"]),
+        (996, {999}, ["--uid=996"]),
+        (996, {996}, ["--uid=753"]),
+        (996, {996, 753}, []),
+    ],
+)
+def test_hosts_of_one_backup_get_the_same_user_id(owner, taken, options, monkeypatch):
+    """Otherwise the replaced host could not read the backup, and would serve erased data."""
+    monkeypatch.setattr(changes, "find_service_user", lambda: None)
+    monkeypatch.setattr(changes, "owner_of", lambda _: Owner(owner, owner))
+    monkeypatch.setattr("pwd.getpwuid", dict.fromkeys(taken).__getitem__)
+    [change] = changes.new_user(None if owner is None else Path("backup"))
+    assert [word for word in change.summary.split() if word.startswith("--uid")] == options

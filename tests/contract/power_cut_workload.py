@@ -77,11 +77,12 @@ def sealed_batches():
 
     The large ones grow the key files, free whole pages, and refill them.
     """
-    steps, serial = [{}], itertools.count()
+    # The search decrypts a torn value's tail to random bytes. They must not spell another secret.
+    steps, secrets = [{}], (b"secret-%06d-%06d" % (n, n) for n in itertools.count())
     for number, size in enumerate([2, 2, 600, 2, 2, 600, 2, 600, 2]):
         keys = [b"h%d" % n for n in range(number, number + size)]
         is_deletion = number == 5
-        steps.append({key: None if is_deletion else b"secret-%06d" % next(serial) for key in keys})
+        steps.append({key: None if is_deletion else next(secrets) for key in keys})
         steps += [{}] * (number % 2)
     return steps
 

@@ -22,7 +22,7 @@ from tests.support.torn import SECTOR_BYTES, changed, files_of, found_at_start, 
 
 pytestmark = [needs_core, pytest.mark.xdist_group("power cuts")]
 
-_SECRET = rb"secret-\d{6}"
+_SECRET = rb"secret-\d{6}-\d{6}"
 _PRELUDES = {"core": "", "plyvel": "import sys; sys.modules['kvnode.native.core'] = None"}
 
 
@@ -96,13 +96,14 @@ def test_a_power_cut_loses_no_live_key_and_brings_back_no_destroyed_one(
     """Without fsync, commits may be lost, but none from before a destruction of keys."""
     steps, disk, checked = sealed_batches(), tmp_path / "disk", set()
     states = list(accumulate(steps, changed, initial={}))
+    written = {secret for step in steps for secret in step.values()}
     disk.mkdir()
     for acknowledged, files in power_cuts(shim, tmp_path, binding, f"main_sealed({fsync!r})"):
         put_files(disk, files)
         destroyed = max(count for count in range(1, acknowledged + 1) if not steps[count - 1])
         possible = states[destroyed : acknowledged + 2]
         allowed = {secret for state in possible for secret in state.values()}
-        assert find_in_database(disk, _SECRET) <= allowed
+        assert find_in_database(disk, _SECRET) & written <= allowed
         truncate_torn_writes(disk, synced=fsync == "always")
         found = opened_rows(disk, b"h")
         assert found in (states[acknowledged : acknowledged + 2] if fsync == "always" else possible)

@@ -76,7 +76,8 @@ async def test_a_founder_keeps_its_data_while_its_first_peers_join(cluster, phas
     assert all("a1" in owners for owners in (*layout.new, *layout.target))
     with contextlib.suppress(Unavailable):
         created.append(await cluster.create("a1", "during the change"))
-    await cluster.lose(victim)
+    cluster.wipe(victim)
+    await cluster.restart(victim)
     await changed(cluster)
     await recovered(cluster)
     assert {cluster.nodes[name].documents.copies for name in ("a1", "a2", "a3")} == {3}

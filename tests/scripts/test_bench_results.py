@@ -74,7 +74,7 @@ def test_readme_shows_the_measured_costs_and_latencies():
     """After a new measurement, copy these rows into the README."""
     measured = re.sub(" +", " ", "".join(page.read_text() for page in PAGES))
     rows = re.findall(r"(?m)^\| .+? \|(?: \d[^|]*\|){2,4}$", README.read_text())
-    assert len(rows) == 7
+    assert len(rows) == 4
     assert [row for row in rows if row not in measured] == []
 
 

@@ -39,6 +39,8 @@ _REDIS_PORT_OFFSET = 5
 #: A node that is slow to see a half-closed request asks for it again. A break does so every time.
 _ATTEMPTS_MAX = 20
 _NOT_APPLIED = (503, "-TRYAGAIN")
+_LATE_SENDER = "nc -N after 0.4 s"
+_TAKES = ("POST /documents/{id}/take", "GETDEL {key}")
 
 
 def _send_by_socket(port, data, *, half_closes):
@@ -62,7 +64,7 @@ SENDERS = {
     "socket": partial(_send_by_socket, half_closes=False),
     "half-closed socket": partial(_send_by_socket, half_closes=True),
     "nc -N": partial(_send_by_netcat, delay_s=0),
-    "nc -N after 0.4 s": partial(_send_by_netcat, delay_s=0.4),
+    _LATE_SENDER: partial(_send_by_netcat, delay_s=0.4),
 }
 
 
@@ -72,10 +74,30 @@ def record(url, port):
             for line, body in HTTP_REQUESTS.items():
                 for dialect in HTTP_DIALECTS if sender == "socket" else ["HTTP/1.1"]:
                     request = partial(_http, partial(send, port), line, body, dialect)
-                    yield f"{line} by {sender}, {dialect}", attempt(_probe, client, request)
+                    probe = _probe_for(line, sender)
+                    yield f"{line} by {sender}, {dialect}", attempt(probe, client, request)
             for command in REDIS_COMMANDS:
                 request = partial(_redis, partial(send, port + _REDIS_PORT_OFFSET), command)
-                yield f"Redis {command} by {sender}", attempt(_probe, client, request)
+                probe = _probe_for(command, sender)
+                yield f"Redis {command} by {sender}", attempt(probe, client, request)
+
+
+def _probe_for(line, sender):
+    return _probe_late_take if sender == _LATE_SENDER and line in _TAKES else _probe
+
+
+def _probe_late_take(client, request):
+    """Such a take races with the half-close, so it may be rejected. The document must then stay."""
+    created = client.put(CONTENT, key=(key := new_key()))
+    outcome = request(id=created.id, key=key)
+    if has_failed(outcome) and not _is_not_applied(outcome):
+        return outcome
+    is_still_there = not has_failed(attempt(client.get, created.id))
+    return {"stays_only_if_rejected": is_still_there == has_failed(outcome)}
+
+
+def _is_not_applied(outcome):
+    return any(kind in outcome.values() for kind in _NOT_APPLIED)
 
 
 def _probe(client, request):
@@ -84,7 +106,7 @@ def _probe(client, request):
         outcome = request(id=created.id, key=key)
         if not has_failed(outcome):
             return outcome | {"is_still_there": not has_failed(attempt(client.get, created.id))}
-        if not any(kind in outcome.values() for kind in _NOT_APPLIED):
+        if not _is_not_applied(outcome):
             break
     return outcome
 

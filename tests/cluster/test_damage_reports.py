@@ -1,10 +1,12 @@
 """The doctor reports a damaged copy of a backup only for as long as that copy is damaged."""
 
 import shutil
+from unittest.mock import Mock
 
 import pytest
 
 from cluster.backup.nodes import damage
+from cluster.directory import ClusterDirectory
 from scripts.stage.cluster import call, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -59,3 +61,14 @@ def test_report_from_another_host_stays_although_its_path_is_missing_here(cluste
     cluster.stele("backup", str(copy), "--plaintext")
     cluster.stele("backup", "verify", str(copy))
     assert not is_reported(cluster, copy)
+
+
+def test_backup_on_an_unmounted_share_is_not_taken_for_removed(tmp_path, monkeypatch):
+    (share := tmp_path.resolve() / "share").mkdir()
+    var, location, mounts = ClusterDirectory(tmp_path / "var"), str(share / "copy"), {"/"}
+    monkeypatch.setattr("os.path.ismount", lambda path: str(path) in mounts)
+    mounts.add(str(share))
+    damage.report(Mock(), var, location, 1)
+    assert damage.removed_backups(var) == [location]
+    mounts.remove(str(share))
+    assert damage.removed_backups(var) == []

@@ -2,7 +2,8 @@
 
 The nodes cannot check a backup, so a report lasts until a command withdraws it. A path means
 something only on one host. The cluster directory therefore notes which directories were reported
-from here, and only a command with that note may conclude that such a backup was removed.
+from here, and only a command with that note may conclude that such a backup was removed. The note
+also has the backup's mount point, because a backup on an unmounted share looks removed too.
 """
 
 import os
@@ -29,7 +30,8 @@ def report(cluster: Cluster, var: ClusterDirectory, location: str, at_ms: int) -
         # An operator file may have no writable directory. The report is then only harder to end.
         with suppress(OSError), _as_owner(var):
             _notes_directory(var).mkdir(parents=True, exist_ok=True)
-            _note_file(var, location).write_text(location, "utf-8", "surrogateescape")
+            note = f"{location}\0{_mount_point_of(location)}"
+            _note_file(var, location).write_text(note, "utf-8", "surrogateescape")
 
 
 def is_reported(cluster: Cluster, location: str) -> bool:
@@ -56,21 +58,27 @@ def withdraw(cluster: Cluster, var: ClusterDirectory, location: str, as_of_ms: i
 
 def removed_backups(var: ClusterDirectory) -> list[str]:
     """Return the directories that were reported from here, and no longer exist."""
-    locations: list[str] = []
+    mounts: dict[str, str] = {}
     with suppress(OSError), _as_owner(var):
         for note in sorted(_notes_directory(var).iterdir()):
-            locations.append(note.read_text("utf-8", "surrogateescape"))  # noqa: PERF401
-    return [location for location in locations if location and _is_certainly_absent(location)]
+            location, _, mount = note.read_text("utf-8", "surrogateescape").partition("\0")
+            mounts[location] = mount
+    return [location for location, mount in mounts.items() if _is_certainly_absent(location, mount)]
 
 
-def _is_certainly_absent(location: str) -> bool:
+def _mount_point_of(location: str) -> Path:
+    path = Path(os.path.realpath(location))
+    return next(filter(os.path.ismount, (path, *path.parents)))
+
+
+def _is_certainly_absent(location: str, mount: str) -> bool:
     is_absent = threading.Event()
 
     def look_up() -> None:
         try:
             Path(location).lstat()
         except OSError as error:
-            if isinstance(error, FileNotFoundError):
+            if isinstance(error, FileNotFoundError) and mount and os.path.ismount(mount):
                 is_absent.set()
 
     lookup = threading.Thread(target=look_up, daemon=True)

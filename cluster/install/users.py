@@ -63,7 +63,10 @@ def owner_of(path: Path) -> Owner:
 
 @contextmanager
 def acting_as(user: Owner) -> Iterator[None]:
-    """Make root access files as ``user`` does, with the groups to which a share may be open."""
+    """Make root access files as ``user`` does, with the groups to which a share may be open.
+
+    ``kvnode.config.ownership.acting_as`` affects only one thread, and so cannot set groups.
+    """
     if user.uid == os.geteuid():
         yield
         return

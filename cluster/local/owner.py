@@ -2,7 +2,7 @@
 
 Rules
 -----
-1. The command gives up root for good, before it opens anything in the directory. So new files and
+1. The command drops root permanently before it opens anything in the directory. So new files and
    processes belong to the service, and a link leads nowhere that the service could not go.
 2. The files that the operator has named are first copied into memory, because they may be in /root.
 3. If the user cannot read this program or a named directory, the command keeps the right to read,

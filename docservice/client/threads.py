@@ -44,7 +44,7 @@ class BackgroundCall(Generic[T]):
         self._result: T
 
     def start(self, on_done: Callable[["BackgroundCall[T]"], object] = id) -> "BackgroundCall[T]":
-        """Start the thread. When the function has finished, that thread calls ``on_done``."""
+        """Start the call. When it has finished, its thread or greenlet calls ``on_done``."""
         if self._is_greenlet:
             sys.modules["gevent"].spawn(self._run, on_done)
             return self

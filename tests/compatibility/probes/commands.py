@@ -58,7 +58,7 @@ SEQUENCES = {
         put text --key {new} -o json; put text --key {new} -o json; put lines --key {new}
     """,
     "undo": "rm --key {key}; get --key {key}; recover --key {key} -o json; doctor",
-    "erased for good": """
+    "permanently erased": """
         backup ./b4; erase --subject {subject} --yes -o json; @copy_file stdout r.json
         restore ./b4; get --key {key}; recover --key {key}; erase --receipt r.json; backup ./b4
         backup verify ./b4 --live

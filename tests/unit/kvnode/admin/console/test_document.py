@@ -113,7 +113,7 @@ def test_shows_the_ring_replicas_spans_and_events_of_the_document():
     assert "document.created" in text
     assert "· rpc.merge to <a1>0.10 ms0.70 msfailed: timeout" in text
     assert "document.deleted" not in text
-    assert "b1bowner?" in text, "one that is away owns it all the same"
+    assert "b1bowner?" in text, "a node that is down still owns it"
     assert "b2" not in text
 
 

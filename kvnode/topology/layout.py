@@ -357,7 +357,7 @@ def find_copies_problem(region: str, current: int, member_count: int, wanted: in
     if wanted < current:
         return (
             f"the replication factor cannot be lowered from {current} to {wanted}; to keep fewer "
-            "copies, restore a backup into a new cluster (see docs/backup.md)"
+            "copies, restore a backup into a new cluster (see docs/reference/backup.md)"
         )
     if wanted > COPIES_MAX:
         return f"the replication factor can be at most {COPIES_MAX}, got {wanted}"

@@ -2,7 +2,7 @@
 
 After each step, ``stele doctor`` must report exactly the problems that remain. The next command is
 taken from its advice, or from an error message, wherever those give one. At the end all disks are
-lost, and the cluster is restored with the commands of the runbook in docs/backup.md.
+lost, and the cluster is restored with the commands of that page's runbook.
 
 Exit codes: 0 if the checker found no violation, and no retried request failed once there were three
 copies; 1 otherwise; 2 if this machine cannot create network namespaces.
@@ -181,7 +181,7 @@ class Story:
             hosts.run(name)
         wait_until(lambda: all(node["status"] for node in hosts.query("status")["nodes"]))
         self._doctor("outside", and_others=True)
-        runbook = (ROOT / "docs/backup.md").read_text().partition(_RUNBOOK_HEADING)[2]
+        runbook = (ROOT / "docs/reference/clusters.md").read_text().partition(_RUNBOOK_HEADING)[2]
         for command in re.findall(r"(?m)^ +(stele .*)", runbook.partition("\n#")[0]):
             if command.endswith("doctor"):
                 self._doctor()

@@ -74,16 +74,12 @@ def commands_of(link):
 
 
 def first_backup():
-    """Return the commands that open backup.md, and use the recovery key that it exports."""
-    follow, once, verify, *_ = commands_of("docs/backup.md#backup-and-restore").splitlines()
+    """Return the commands that take a backup, and verify it with an exported recovery key."""
+    export, verify = commands_of("docs/backup.md#the-recovery-key").splitlines()
     return [
-        f"{follow.partition('#')[0]} &> log &",
-        "wait_for_follower; kill $!; wait $!",
-        once,
-        verify,
-        commands_of("docs/backup.md#the-recovery-key"),
-        f"env -u STELE_CLUSTER {verify} --backup-key recovery.key > verified",
-        "stele backup --unfollow",
+        "mkdir -p mnt/backup; stele backup mnt/backup/stele",
+        export,
+        f"env -u STELE_CLUSTER {verify} > verified",
     ]
 
 
@@ -93,11 +89,13 @@ def test_three_hosts_are_set_up_operated_and_backed_up(tmp_path):
         pytest.skip("needs user namespaces and iproute2")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
-    copy, _, follow = commands_of("docs/backup.md#following").partition("\n")
+    setup = commands_of("docs/reference/clusters.md#the-backup-host")
+    copy, _, follow = setup.partition("\n")
     # The unit keeps the page's path, which the stand-in for systemd maps.
     follow = follow.replace("unit --backup ./", "unit --backup /")
     erase = commands_of("docs/personal-data.md#erase-now-with-a-receipt")
-    lines = [STAND_INS, *map(commands_of, SECTIONS), PERSONAL_DATA, *first_backup()]
+    lines = [STAND_INS, "ln -s prod/ca.crt .", *map(commands_of, SECTIONS)]
+    lines += [PERSONAL_DATA, *first_backup()]
     lines += [
         copy,
         ON_BACKUP_HOST,
@@ -107,7 +105,9 @@ def test_three_hosts_are_set_up_operated_and_backed_up(tmp_path):
         "stele backup backup/stele",
         "tar -C backup/stele -czf backup.tar.gz .",
         "mkdir receipts; mv receipt.json receipts",
-        commands_of("docs/backup.md#restoring"),
+        commands_of("docs/reference/backup.md#restoring"),
+        "mkdir mnt; ln -s ../backup mnt",
+        commands_of("docs/backup.md#erasures-after-the-backup"),
         "stele export ../documents.jsonl",
         "cd ../etc/prometheus/stele",
         'curl -fs --cacert ca.crt --oauth2-bearer "$(cat prometheus.token)" -o metrics '

@@ -43,7 +43,7 @@ interval_s = 0.2
 
 def steps_of_manual():
     """Return the commands of each step."""
-    page = (ROOT / "docs/reference/administration.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/clusters.md").read_text("utf-8")
     section = page.partition("## Moving a served node\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"```sh\n(.*?) *```", section.replace("10.0.0.", NETWORK), re.DOTALL)
     steps = [[line.strip() for line in block.splitlines()] for block in blocks]

@@ -5,7 +5,7 @@ from functools import cache
 
 import pytest
 
-from tests.support.pages import PAGES, README, anchor_of, anchors, matches_output
+from tests.support.pages import PAGES, README, anchor_of, anchors, matches_output, section
 
 ROOT = README.parent
 DOCS = ROOT / "docs"
@@ -20,14 +20,12 @@ SOURCES = (
     "scripts",
     "tests",
 )
-#: Messages and generated files of earlier releases name these pages, so they must stay.
+#: Messages and generated files of earlier releases name these pages.
 NAMED_BY_RELEASES = (
     *("access-log", "add-remove-nodes", "backup", "capacity", "deploy", "edge", "encryption"),
     *("frameworks", "install", "internals/performance", "javascript", "kubernetes", "redis"),
     *("troubleshooting", "upgrade"),
 )
-#: Those among them that only point to other pages.
-MOVED = {page for page in DOCS.glob("*.md") if anchors(page) == ["moved"]}
 
 
 @cache
@@ -57,9 +55,7 @@ def test_messages_alerts_and_comments_name_existing_pages_and_sections():
     assert [
         (page, anchor, file)
         for page, anchor, file in named
-        if not (DOCS / page).exists()
-        or DOCS / page in MOVED
-        or (anchor and anchor not in anchors(DOCS / page))
+        if not (DOCS / page).exists() or (anchor and anchor not in anchors(DOCS / page))
     ] == []
 
 
@@ -70,17 +66,18 @@ def test_each_link_leads_to_one_place(page):
         name, _, anchor = link.partition("#")
         target = (page.parent / name).resolve() if name else page
         assert target.exists(), link
-        assert target not in MOVED, link
         assert not anchor or anchors(target).count(anchor) == 1, link
 
 
-def test_pages_that_earlier_releases_name_still_exist():
-    assert [name for name in NAMED_BY_RELEASES if not (DOCS / f"{name}.md").exists()] == []
+def test_pages_that_earlier_releases_name_exist_or_are_listed_as_moved():
+    moved = section("docs/reference/earlier-releases.md#pages-that-have-moved")
+    missing = {name for name in NAMED_BY_RELEASES if not (DOCS / f"{name}.md").exists()}
+    assert missing == set(re.findall(r"`([\w-]+)\.md`", moved))
 
 
 def test_table_of_contents_lists_every_page():
     listed = set(re.findall(r"\]\(([^)#]+)", (DOCS / "README.md").read_text("utf-8")))
-    pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md") if page not in MOVED}
+    pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
     assert {page for page in pages - listed if not page.startswith("internals/")} == {"README.md"}
 
 

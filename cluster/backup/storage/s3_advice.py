@@ -21,7 +21,9 @@ _ADVICE_BY_CODE: Final = {
         "ExpiredToken InvalidToken TokenRefreshRequired": (
             "renew the temporary credentials, including AWS_SESSION_TOKEN"
         ),
-        "AccessDenied": "check the credentials, and their permissions (see docs/backup.md)",
+        "AccessDenied": (
+            "check the credentials, and their permissions (see docs/reference/backup.md)"
+        ),
         "AuthorizationHeaderMalformed IllegalLocationConstraintException PermanentRedirect": (
             "set AWS_DEFAULT_REGION to the bucket's region"
         ),

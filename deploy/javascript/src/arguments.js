@@ -232,8 +232,26 @@ export function entityTag(ifMatch, generation) {
   throw new TypeError('ifMatch must be "*" or a checksum, as in document.checksum');
 }
 
+/**
+ * Return the servers of each region, in order of preference. A plain list keeps its order, and each
+ * of its servers may be in another region.
+ * @param {unknown} urls
+ */
+export function parseRegions(urls) {
+  if (urls instanceof URL || !isPlainObject(urls)) {
+    return (Array.isArray(urls) ? urls : [urls]).map((url) => [parseServer(url)]);
+  }
+  return Object.entries(/** @type {object} */ (urls)).map(([name, region]) => {
+    const servers = [region].flat().map(parseServer);
+    if (!servers.length) throw new TypeError(`region "${name}" has no URL; pass at least one`);
+    // Each client has its own order, so that many clients use all nodes evenly.
+    const ranked = servers.map((server) => ({ server, rank: Math.random() }));
+    return ranked.sort((a, b) => a.rank - b.rank).map(({ server }) => server);
+  });
+}
+
 /** @param {unknown} given */
-export function parseServer(given) {
+function parseServer(given) {
   const text = (given instanceof URL ? given.href : checkText(given, "a URL")).trim();
   // The message leaves out a URL that may contain a password.
   const shown = text.includes("@") || CREDENTIAL.test(text) ? "" : ` "${text}"`;

@@ -19,12 +19,18 @@ Rules
    a write to reach all connected regions.
 5. If a document is requested by idempotency key, its tokens are stored under a placeholder id
    (``name_of``) until a response gives the real id.
+6. Beside the tokens, the session keeps the *state* that the client has seen, such as a checksum and
+   a creation time. A result with that same state cannot be older, so a read needs its tokens only
+   if it finds another. Bulk reads use that, because a header has room for only three large tokens.
 """
 
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from itertools import islice
+from types import MappingProxyType
 from typing import Final, TypeVar
+
+import msgspec
 
 from docservice.client.threads import STATE_LOCK
 
@@ -77,6 +83,18 @@ class Header:
         return ",".join(self._tokens)
 
 
+class _Seen(msgspec.Struct, frozen=True, gc=False):
+    """What a session knows of one document."""
+
+    #: Concurrent requests for a document leave more than one.
+    tokens: tuple[str, ...] = ()
+    #: The state that all those tokens record, or None if it is unknown (rule 6).
+    state: Hashable = None
+
+
+_UNSEEN: Final = _Seen()
+
+
 class Session:
     """A read-your-writes session: reads never return data older than the session has seen.
 
@@ -86,8 +104,7 @@ class Session:
 
     def __init__(self, token: str = "") -> None:
         self._inherited_tokens = [part.strip() for part in token.split(",") if part.strip()]
-        #: The tokens by document. Concurrent requests for a document leave more than one.
-        self._tokens: dict[str, tuple[str, ...]] = {}
+        self._seen_by_id: dict[str, _Seen] = {}
         #: The ids of documents that were created or requested by key.
         self._ids_by_key: dict[str, str] = {}
         #: Maps a document id from a bulk response to (expiry time, whether the document exists,
@@ -102,7 +119,7 @@ class Session:
         """
         header = Header(self._inherited_tokens, HEADER_CHARS_MAX // 2)
         with STATE_LOCK:
-            known = list(self._tokens.values())
+            known = [seen.tokens for seen in self._seen_by_id.values()]
         for tokens in reversed(known):
             if not header.add(tokens):
                 # Among the tokens of concurrent responses, the latest covers the most.
@@ -149,25 +166,40 @@ class Session:
 
     def known(self, document_id: str) -> tuple[str, ...]:
         """Return the session tokens that are stored for a document."""
-        with STATE_LOCK:
-            return self._tokens.get(self._ids_by_key.get(document_id, document_id), ())
+        return self._seen(document_id).tokens
 
-    def note(self, document_ids: Iterable[str], token: str, brought: str) -> None:
+    def seen_state(self, document_id: str) -> Hashable:
+        """Return the state in which the client has last seen a document, or None if unknown."""
+        return self._seen(document_id).state
+
+    def _seen(self, name: str) -> _Seen:
+        with STATE_LOCK:
+            return self._seen_by_id.get(self._ids_by_key.get(name, name), _UNSEEN)
+
+    def note(
+        self,
+        document_ids: Iterable[str],
+        token: str,
+        brought: str,
+        states: Mapping[str, Hashable] = MappingProxyType({}),
+    ) -> None:
         """Store the session token of a response for each of these documents.
 
         ``token`` is the response's token, and ``brought`` is the Stele-Session header that the
         request sent. For each document, ``token`` replaces the stored tokens that appear in that
-        header.
+        header. ``states`` has the state of each document that the response has shown exactly.
         """
-        entries, ids = self._tokens, self._ids_by_key
+        entries, ids = self._seen_by_id, self._ids_by_key
         only_new, known = (token,), brought.split(",")
         with STATE_LOCK:
             for name in document_ids:
-                document_id = ids.get(name, name)
-                concurrent = [old for old in entries.pop(document_id, ()) if old not in known]
-                entries[document_id] = (
-                    (*concurrent[1 - AT_ONCE_MAX :], token) if concurrent else only_new
-                )
+                document_id, state = ids.get(name, name), states.get(name)
+                seen = entries.pop(document_id, _UNSEEN)
+                if not (concurrent := [old for old in seen.tokens if old not in known]):
+                    seen = _Seen(only_new, state)
+                elif state is None or state != seen.state:
+                    seen = _Seen((*concurrent[1 - AT_ONCE_MAX :], token))
+                entries[document_id] = seen
             _evict_oldest(entries, DOCUMENTS_MAX)
 
     def note_recent(
@@ -211,9 +243,10 @@ class Session:
         """
         named = {name_of(key): found for key, found in ids.items() if found != name_of(key)}
         with STATE_LOCK:
-            for name in named.keys() & self._tokens.keys():
-                by_id, by_key = self._tokens.pop(named[name], ()), self._tokens.pop(name)
-                self._tokens[named[name]] = (*by_id, *by_key)[-AT_ONCE_MAX:]
+            entries = self._seen_by_id
+            for name in named.keys() & entries.keys():
+                by_id, by_key = entries.pop(named[name], _UNSEEN), entries.pop(name)
+                entries[named[name]] = _Seen((*by_id.tokens, *by_key.tokens)[-AT_ONCE_MAX:])
             self._ids_by_key |= named
             _evict_oldest(self._ids_by_key, RECENT_MAX)
 
@@ -225,9 +258,9 @@ class Session:
         """
         rejected = tokens.split(",")
         with STATE_LOCK:
-            for document_id, known in list(self._tokens.items()):
-                if any(token in rejected for token in known):
-                    del self._tokens[document_id]
+            for document_id, seen in list(self._seen_by_id.items()):
+                if any(token in rejected for token in seen.tokens):
+                    del self._seen_by_id[document_id]
 
 
 def _evict_oldest(entries: dict[str, T], count_max: int) -> None:

@@ -8,6 +8,7 @@ import { SteleError, failedResult } from "./errors.js";
 import { backoffMs, isConclusive, isTransient } from "./policy.js";
 import { bulkRequest } from "./requests.js";
 import { redacted, withAccessors } from "./results.js";
+import { stateOf } from "./session.js";
 import { sleep } from "./time.js";
 
 /**
@@ -48,12 +49,12 @@ export async function runBulk(shared, session, call, checked, isOnlyBatch) {
     }
     /** @type {api.BulkResult[]} */
     const received = response.value.results;
-    /** @type {[Operation, string | undefined][]} */
-    const known = received.flatMap((result, at) =>
-      !result.problem || result.problem.code === "deleted"
-        ? [[sent[at], (result.document ?? result).id]]
-        : [],
-    );
+    /** @type {Parameters<Session["record"]>[0]} */
+    const known = received.flatMap((result, at) => {
+      const { document = result, problem } = result;
+      if (problem && problem.code !== "deleted") return [];
+      return [[sent[at], document.id, stateOf(problem ?? document)]];
+    });
     session.record(known, response);
     for (const result of received) {
       if (result.document) withAccessors(result.document);

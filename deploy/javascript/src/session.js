@@ -1,5 +1,28 @@
-/** @import { Operation, Reply } from "./types.js" */
+/** @import { Json, Operation, Reply } from "./types.js" */
 import { SteleError } from "./errors.js";
+
+// A read with this field sends no tokens, and its result counts only if it has this state.
+const expectedState = Symbol("expectedState");
+
+/**
+ * Return what identifies the state of a document, or of the problem "deleted", if anything does.
+ * @param {Json} shown
+ * @returns {string | undefined}
+ */
+export function stateOf({ checksum, created_at, generation = 0, ended_at }) {
+  return created_at ? `${checksum} ${created_at} ${generation}` : (ended_at ?? undefined);
+}
+
+/**
+ * Whether a read without its tokens has found a state that may be an older one.
+ * @param {Operation | SteleError} operation
+ * @param {Json} result
+ */
+export function needsTokens(operation, { document, problem }) {
+  if (!(expectedState in operation)) return false;
+  const isAboutDocument = document || ["deleted", "not-found"].includes(problem?.code);
+  return Boolean(isAboutDocument) && stateOf(document ?? problem) !== operation[expectedState];
+}
 
 /** Stores the session tokens of the most recently used documents, for read-your-writes. */
 export class Session {
@@ -7,16 +30,17 @@ export class Session {
   // A server accepts this many tokens in a request. A token covers this many documents too.
   static TOKENS_MAX = 32;
   static HEADER_CHARS_MAX = 6000;
-  // Tokens by id, or by "key KEY" until the id is known. Concurrent requests leave several.
-  /** @type {Map<string, string[]>} */
-  #tokens = new Map();
+  // Tokens by id, or by "key KEY" until the id is known. Concurrent requests leave several. `state`
+  // is what all of them record: a result with that same state cannot be older.
+  /** @type {Map<string, { tokens: string[], state?: string }>} */
+  #seen = new Map();
   /** @type {Map<string, string>} */
   #ids = new Map();
 
   /** @param {Operation[]} operations */
   tokensFor(operations) {
-    const newestFirst = operations.flatMap(
-      (operation) => this.#tokens.get(this.#nameOf(operation)) ?? [],
+    const newestFirst = operations.flatMap((operation) =>
+      expectedState in operation ? [] : (this.#seen.get(this.#nameOf(operation))?.tokens ?? []),
     );
     let charsLeft = Session.HEADER_CHARS_MAX;
     return [...new Set(newestFirst)]
@@ -48,32 +72,62 @@ export class Session {
   }
 
   /**
-   * Store a response's token for `documents`, which are [operation, optional id] pairs.
-   * @param {[operation: Operation, id?: string][]} documents
+   * Split reads into batches. A header has room for only three large tokens, so reads of a known
+   * state may omit theirs. The caller repeats each read for which `needsTokens`.
+   * @param {(Operation | SteleError)[]} reads
+   * @param {number} countMax
+   */
+  splitReads(reads, countMax) {
+    const batches = [];
+    for (let at = 0; at < reads.length; at += countMax) {
+      const group = reads.slice(at, at + countMax);
+      const withTokens = this.splitByTokens(group, countMax);
+      const omitTokens = () => group.map((read) => this.#withoutTokens(read));
+      // Omitting tokens may cost a second round, so it cannot improve on two requests.
+      batches.push(
+        ...(withTokens.length > 2 ? this.splitByTokens(omitTokens(), countMax) : withTokens),
+      );
+    }
+    return batches;
+  }
+
+  /** @param {Operation | SteleError} read */
+  #withoutTokens(read) {
+    if (read instanceof SteleError) return read;
+    const state = this.#seen.get(this.#nameOf(read))?.state;
+    return state ? { ...read, [expectedState]: state } : read;
+  }
+
+  /**
+   * Store a response's token for `documents`, with the state that it has shown of each, if any.
+   * @param {[operation: Operation, id?: string, state?: string][]} documents
    * @param {Reply} reply
    */
   record(documents, { headers, sessionTokens }) {
     const token = headers.get("Stele-Session");
     if (!token) return;
-    for (const [operation, id] of documents.slice(-Session.TOKENS_MAX)) {
+    for (const [operation, id, state] of documents.slice(-Session.TOKENS_MAX)) {
       const key = operation.key ?? operation.idempotency_key;
       const oldName = this.#nameOf(operation),
         name = id || oldName;
       if (key && id) Session.#put(this.#ids, key, id);
-      const known = new Set([oldName, name].flatMap((each) => this.#tokens.get(each) ?? []));
+      const known = new Set([oldName, name].flatMap((each) => this.#seen.get(each)?.tokens ?? []));
       // The new token includes those that its request has sent.
       const others = [...known].filter(
         (other) => other !== token && !sessionTokens.includes(other),
       );
-      this.#tokens.delete(oldName);
-      Session.#put(this.#tokens, name, [token, ...others].slice(0, Session.TOKENS_MAX));
+      const before = oldName === name ? this.#seen.get(name) : undefined;
+      const tokens = [token, ...others].slice(0, Session.TOKENS_MAX);
+      const concurrent = state && state === before?.state ? before : { tokens };
+      this.#seen.delete(oldName);
+      Session.#put(this.#seen, name, others.length ? concurrent : { tokens, state });
     }
   }
 
   /** @param {string[]} rejected */
   forget(rejected) {
-    for (const [name, tokens] of this.#tokens) {
-      if (tokens.some((token) => rejected.includes(token))) this.#tokens.delete(name);
+    for (const [name, { tokens }] of this.#seen) {
+      if (tokens.some((token) => rejected.includes(token))) this.#seen.delete(name);
     }
   }
 

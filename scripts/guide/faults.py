@@ -134,6 +134,7 @@ def kill_at_each_step(host: Machine, command: str) -> None:
 
 
 def kill_installations(setting: Setting) -> None:
+    """Kill and repeat an installation, a restore and the growth whenever they print a new step."""
     host = setting.new_host("first", FIRST)
     kill_at_each_step(host, setting.guide("one-host.md", "Install")[0])
     setting.save_files(host)

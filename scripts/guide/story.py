@@ -15,6 +15,7 @@ _HEALTHY_TIMEOUT_S: Final = 300.0
 
 
 def follow_guide(setting: Setting) -> None:
+    """Install a host, test its timers, repair and restore it, grow it, and replace it."""
     host = install_first_host(setting)
     check_timers(host)
     _check_failed_night(setting, host)

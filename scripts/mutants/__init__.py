@@ -2,7 +2,8 @@
 
 ``mistakes`` generates mutants of Python code, and applies them in memory. ``forks`` runs each
 mutant in a forked process. ``reach`` records which tests cover which block of code. ``selection``
-chooses the code, the tests and the sample, and ``verdicts`` prints the results.
+chooses the code, the tests and the sample, and ``verdicts`` prints the results. ``harmless`` lists
+the survivors that need no test.
 
 For the C++ core, ``cxx`` generates the mutants, and ``native`` builds and tests each one.
 """

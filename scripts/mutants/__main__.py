@@ -20,7 +20,7 @@ from scripts.mutants import native, selection
 from scripts.mutants.forks import run_in_forks
 from scripts.mutants.mistakes import Functions, Mutation, mutations_in
 from scripts.mutants.reach import Coverage, Suite
-from scripts.mutants.verdicts import KILLED_BY, SURVIVED, UNDECIDED, report
+from scripts.mutants.verdicts import KILLED_BY, SURVIVED, UNDECIDED, report, with_known_reason
 
 #: The default CPU time budget for the tests of one mutant.
 TEST_BUDGET_S: Final = 60.0
@@ -95,7 +95,8 @@ class Run(msgspec.Struct):
         endless = f"{KILLED_BY} a test that exceeded its CPU time limit".encode()
         sample = self._sample(sources, functions)
         for (name, mutation), result in run_in_forks(sample, attempt, if_out_of_cpu=endless):
-            yield f"{name} {mutation}", UNDECIDED if result is None else result.decode()
+            verdict = UNDECIDED if result is None else result.decode()
+            yield f"{name} {mutation}", with_known_reason(name, verdict)
 
     def _sample(
         self, sources: Mapping[str, bytes], functions: Functions

@@ -26,11 +26,14 @@ _RELEASE_0_4: Final = RELEASES["f115b4ac"]
 _RELEASE_0_5: Final = RELEASES["9f7d4212"]
 #: The checks with many documents, and the release that stores those.
 _FOUNDERS: Final = {"sealing": _RELEASE_0_4, "wrapping": _RELEASE_0_5}
+#: The other checks. A commit names the release that runs the cluster before the upgrade.
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
     **{peer.commit: partial(check_rolling_upgrade, peer, ()) for peer in PEERS},
+    # The oldest peer runs these three clusters, but earlier releases have created them.
     "format6": partial(check_rolling_upgrade, OLDEST_PEER, (_RELEASE_0_4,)),
     "twelve": partial(check_large_upgrade, _RELEASE_0_3),
     "finalized": partial(check_rolling_upgrade, OLDEST_PEER, (_RELEASE_0_2, _RELEASE_0_3)),
+    # The remaining releases cannot share a cluster with this tree.
     "unfinalized": partial(check_migration, _RELEASE_0_2, _RELEASE_0_3),
     **{
         commit: partial(check_migration, release, release)

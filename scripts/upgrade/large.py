@@ -2,6 +2,11 @@
 
 Only here are there more nodes than replicas. So only here do the releases have to compute the same
 owners, and forward requests to each other.
+
+With half of the nodes upgraded, every kind of request must succeed through the new nodes, through
+the old ones, and through all. The rest are upgraded, one gets an empty disk, and it is rolled back.
+Every node must report the same owners after each step. No release may start on a database whose
+``initial_placement`` differs from the file's.
 """
 
 import os

@@ -1,4 +1,7 @@
-"""Upgrades a cluster under load, rolls it back, upgrades it again, and finalizes it."""
+"""Upgrades a cluster under load, rolls it back, upgrades it again, and finalizes it.
+
+The workload runs throughout, and no request may fail.
+"""
 
 import os
 from collections.abc import Callable, Sequence

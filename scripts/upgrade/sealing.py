@@ -4,6 +4,10 @@ Nodes of format 6 seal their rows. Those of format 7 wrap their key files, and r
 
 Most documents are *cold*: the old release stores them, and the workload never touches them. Each
 belongs to a person, and people are looked up and erased at every step.
+
+Each node is upgraded, rolled back and upgraded again. One is killed as it starts to wrap its key
+files, and each twice during a rotation. With the node keys, every live document must then open, and
+no erased one; without them, nothing.
 """
 
 import json

@@ -1,5 +1,9 @@
 """Crashes a cluster of an older release in the middle of its work, and opens it with ``make up``.
 
+First, new processes are started in the running cluster. They must be rejected, and change nothing.
+The cluster is then killed with hints, queued writes and blocked keys. Afterwards every node must
+have every document and delete, the keys must be free, and the old release's backup must restore.
+
 The workload's checker describes this tree's behaviour, so this check sends its own requests.
 """
 

@@ -13,9 +13,11 @@ import pytest
 
 from docservice.http.wire.replies import replica_acks_header
 from scripts.mutants.forks import run_in_forks
+from scripts.mutants.harmless import HARMLESS
 from scripts.mutants.mistakes import Functions, mutations_in
 from scripts.mutants.reach import Coverage
 from scripts.mutants.selection import GUARANTEE_MODULES, MODULES, shuffled
+from scripts.mutants.verdicts import with_known_reason
 from tests.support.project import ROOT
 
 _DEADLINE_S = 60.0
@@ -206,6 +208,13 @@ def started(tmp_path):
         stderr=subprocess.STDOUT,
         text=True,
     )
+
+
+def test_only_a_known_survivor_is_reported_as_harmless():
+    known, reason = next(iter(HARMLESS.items()))
+    assert with_known_reason(known, "SURVIVED 1 of 2 tests").endswith(f"tests. Harmless: {reason}")
+    assert with_known_reason(known, "killed by a test") == "killed by a test"
+    assert with_known_reason("0" * 8, "SURVIVED 1 of 2 tests") == "SURVIVED 1 of 2 tests"
 
 
 def test_run_lists_surviving_mutants(started, tmp_path):

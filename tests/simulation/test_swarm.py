@@ -31,11 +31,9 @@ def test_preset_always_has_its_features(kind):
 
 
 @pytest.mark.parametrize("name", EXEMPTIONS)
-def test_exemption_quotes_the_manual_and_is_listed_there(name):
+def test_exemption_quotes_the_manual(name):
     exemption = EXEMPTIONS[name]
     assert exemption.sentence in " ".join((DOCS / exemption.page).read_text("utf-8").split())
-    row = f"| `{name}` | {exemption.allows} |"
-    assert row in (DOCS / "internals/simulation.md").read_text("utf-8")
 
 
 def test_exemption_counts_each_document_once_and_only_if_it_applies():

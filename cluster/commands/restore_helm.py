@@ -1,6 +1,6 @@
 """The advice of ``stele restore`` and ``stele backup`` in a cluster that the Helm chart runs.
 
-The chart creates the cluster and mounts the backup, so ``--like`` and ``--backup`` are of no use.
+The chart creates the cluster and provides the backup's key, so the usual remedies do not apply.
 """
 
 import os
@@ -10,10 +10,15 @@ from cluster.admin.cluster import Cluster
 from cluster.backup.format.manifest import read_manifest
 from cluster.backup.storage.backends import Storage
 from cluster.errors import CommandError
-from kvnode.views.chart import HelmRelease, cite_runbook
+from kvnode.views.chart import OWN_BACKUP, HelmRelease, cite_runbook
 
-#: The location of the release's own backup. Only the Jobs that can reach it have this variable.
+#: The location of the release's own backup. Only the pods that can reach it have this variable.
 _OWN_BACKUP_VARIABLE: Final = "STELE_HELM_BACKUP"
+
+
+def resolve_own_backup(argument: str) -> str:
+    """Replace the word BACKUP with the location of the release's backup, in a pod that has it."""
+    return os.environ.get(_OWN_BACKUP_VARIABLE, argument) if argument == OWN_BACKUP else argument
 
 
 def _is_own_backup(location: str) -> bool:
@@ -60,7 +65,7 @@ def reject_backup_of_other_cluster(
 def advise_on_erased_content(release: HelmRelease, location: str) -> str:
     """Return how to remove the content of replayed erasures from the restored backup."""
     if _is_own_backup(location):
-        return f"The next backup removes it. To start one, run {release.create_job('backup')}."
+        return f"The next backup removes it. To take one, run {release.translate('backup')}."
     return (
         "The next backup of the original release removes it. If that release is gone, back up this "
         "one, and then delete the old backup."

@@ -17,7 +17,7 @@ image:
   pullSecrets: []
 
 # Each node's volume. Kubernetes cannot change these values in place; see "Enlarge the volumes" in
-# docs/kubernetes.md.
+# docs/reference/chart.md.
 storage:
   size: 10Gi
   # An existing StorageClass. Unless it has the mount option discard, erased content stays in the
@@ -141,10 +141,14 @@ networkPolicy:
 # Scheduled backups: to a volume if size is set, or to S3-compatible storage if url is set.
 backup:
   # Also run a follower, which keeps the backup seconds behind the cluster. It needs backup.key in
-  # the cluster's Secret. With several regions, set this in one release only.
+  # the cluster's Secret. With several regions, set this in one release only. A starting cluster
+  # then admits no clients until the follower has compared it with the backup.
   follow: false
   # Passes --take-over to the follower. Set it only while you change the backup's location.
   takeOver: false
+  # Run the pod NAME-tools, in which any `stele` command has the backup's storage and keys. The
+  # suggested commands that repair or restore a backup need it.
+  tools: true
   schedule: "30 2 * * *"
   # A backup that takes longer is stopped, and the next one resumes it. The default is 23 hours.
   deadlineSeconds: null
@@ -170,7 +174,7 @@ s3:
   endpoint: ""
   region: ""
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Without it, pods use the credentials
-  # of their service account or machine.
+  # of their service account or machine. The follower restarts by itself when the key changes.
   existingSecret: ""
 
 restore:

@@ -1,20 +1,38 @@
 """Translates suggested ``stele`` commands for a cluster that the Helm chart runs.
 
-Whoever reads a pod's output has kubectl, but not that pod's files. Only the chart's Jobs can reach
-the backup, and only its controller may change the cluster's members and credentials.
+Whoever reads a pod's output has kubectl, but not that pod's files. Only the pod ``NAME-tools``
+reaches the backup, and only the controller may change the cluster's members and credentials.
+
+No translation drops a word. A command either runs in a pod with all of its arguments, or is quoted
+in full beside the change of the values that does its work.
 """
 
 import re
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
-#: The changes of the chart's values that do the work of these commands.
-_VALUES_BY_COMMAND: Final = {
-    "add": "raise the value nodes",
-    "leave": "lower the value nodes",
-    "config set replication.copies": "raise replication.copies in the value config",
-    "rotate start": "set rotation.start to the rotation's number",
-    "rotate finish": "set rotation.finish to the value of rotation.start",
-    "upgrade finalize": "set upgrade.finalizeFormat to the new format",
+#: In a pod that reaches the release's backup, this word stands for its location.
+OWN_BACKUP: Final = "BACKUP"
+
+
+def cite_runbook(heading: str) -> str:
+    return f'"{heading}" in docs/kubernetes.md'
+
+
+#: How the chart does the work of the commands that match a pattern. The first match applies.
+_EQUIVALENT_BY_PATTERN: Final = {
+    r"add": "raise the value nodes",
+    r"leave": "lower the value nodes",
+    r"config set replication\.copies": "raise replication.copies in the value config",
+    r"rotate start.* --force": "set rotation.start and rotation.force to the rotation's number",
+    r"rotate start": "set rotation.start to the rotation's number",
+    r"rotate finish.* --force": "set rotation.finish and rotation.force to rotation.start's value",
+    r"rotate finish": "set rotation.finish to the value of rotation.start",
+    r"upgrade finalize": "set upgrade.finalizeFormat to the new format",
+    r"backup.* --take-over": "set backup.follow and backup.takeOver",
+    r"backup.* --follow": "set backup.follow",
+    r"backup (new|recovery)-key": f"see {cite_runbook('The backup key')}",
+    r"token renew": "let the application reload its Secret, which the controller renews",
 }
 #: With these options, those commands update a standalone service, or accept the present copies.
 _NOT_ABOUT_VALUES: Final = frozenset(("--service", "--no-wait"))
@@ -23,11 +41,10 @@ _CONTROLLER_COMMAND_PATTERN: Final = re.compile(
     r"(renew|forget|layout (stage|commit)|operator new)( |$)|replace .*="
 )
 #: The options that can read their file from standard input.
-_FILE_OPTION_PATTERN: Final = re.compile(r"(--receipt|--[a-z]+-from) FILE$")
-
-
-def cite_runbook(heading: str) -> str:
-    return f'"{heading}" in docs/kubernetes.md'
+_FILE_OPTION_PATTERN: Final = re.compile(r"(--receipt|--replay|--[a-z]+-from) FILE\b(.*)")
+_BACKUP_PLACEHOLDER_PATTERN: Final = re.compile(r"(?<= )(TARGET|DIRECTORY)(?= |$)")
+#: A command that needs a backup's location, but has only options after its name.
+_NO_LOCATION_PATTERN: Final = re.compile(r"(backup verify|backup|restore)((?: --\S+)*)")
 
 
 class HelmRelease(NamedTuple):
@@ -39,31 +56,35 @@ class HelmRelease(NamedTuple):
     def kubectl(self, words: str) -> str:
         return f"`kubectl --namespace {self.namespace} {words}`"
 
-    def create_job(self, cronjob: str) -> str:
-        """Return the command that runs a CronJob now. Each Job needs a name of its own."""
-        return self.kubectl(
-            f"create job {cronjob}-$(date +%s) --from=cronjob/{self.name}-{cronjob}"
-        )
-
-    def translate(self, command: str) -> str:  # noqa: PLR0911 (a list of rules)
+    def translate(self, command: str) -> str:
         """Return the equivalent of ``stele COMMAND``, unless that starts or stops single nodes."""
         words = command.split()
-        for prefix, values in _VALUES_BY_COMMAND.items():
-            if f"{command} ".startswith(f"{prefix} ") and _NOT_ABOUT_VALUES.isdisjoint(words):
-                return f"`helm upgrade` ({values})"
+        if words == ["restart", "--all"]:
+            return self.kubectl(f"rollout restart statefulset/{self.name}")
+        if equivalent := self._find_equivalent(command, words):
+            return f'the chart\'s equivalent of "stele {command}" ({equivalent})'
+        # For a StatefulSet, kubectl prefers a ready pod. Advice is often about one that is down.
+        pod, remark = f"statefulset/{self.name}", ""
+        is_about_backup = words[0] in ("backup", "restore") or "--backup" in words
+        if is_about_backup and {"-", "--unfollow", "--accept-loss"}.isdisjoint(words):
+            pod, command = f"deployment/{self.name}-tools", _name_own_backup(command)
+            if command == f"backup {OWN_BACKUP}":
+                remark = " (needs the value backup.url or backup.size)"
+        piped, count = _FILE_OPTION_PATTERN.subn(r"\1 -\2 < FILE", command)
+        return self.kubectl(f"exec{' -i' * count} {pod} -- stele {piped}") + remark
+
+    def _find_equivalent(self, command: str, words: Collection[str]) -> str:
+        """Return how the chart does a command's work, or "" if the command can run in a pod."""
+        for pattern, equivalent in _EQUIVALENT_BY_PATTERN.items():
+            if re.match(f"{pattern}( |$)", command) and _NOT_ABOUT_VALUES.isdisjoint(words):
+                return equivalent
         if _CONTROLLER_COMMAND_PATTERN.match(command):
             logs = self.kubectl(f"logs deployment/{self.name}-controller")
-            return f"the chart's controller (it follows the Helm values; see {logs})"
-        match words:
-            case ["backup", "verify", *_]:
-                return self.create_job("verify")
-            case ["backup", *arguments] if {"-", "--unfollow"}.isdisjoint(arguments):
-                return f"{self.create_job('backup')} (needs the value backup.url or backup.size)"
-            case ["restore", *_]:
-                runbook = cite_runbook("Restore after the loss of all volumes")
-                return f"the chart's restore Job (see {runbook})"
-            case ["restart", "--all"]:
-                return self.kubectl(f"rollout restart statefulset/{self.name}")
-        piped, count = _FILE_OPTION_PATTERN.subn(r"\1 - < FILE", command)
-        # For a StatefulSet, kubectl prefers a ready pod. Advice is often about one that is down.
-        return self.kubectl(f"exec{' -i' * count} statefulset/{self.name} -- stele {piped}")
+            return f"its controller follows the values; see {logs}"
+        return ""
+
+
+def _name_own_backup(command: str) -> str:
+    if found := _NO_LOCATION_PATTERN.fullmatch(command):
+        return f"{found[1]} {OWN_BACKUP}{found[2]}"
+    return _BACKUP_PLACEHOLDER_PATTERN.sub(OWN_BACKUP, command)

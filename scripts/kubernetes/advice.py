@@ -19,7 +19,7 @@ def _doctor(release: Release) -> str:
 def _follow_doctor(release: Release, shell: Shell) -> None:
     """Leave a cluster without a backup and with a pending restart, and let doctor fix both."""
     release.stele("config", "set", "lifecycle.tombstone_retention_s", str(40 * 86_400))
-    until("doctor advises a backup", lambda: "create job" in _doctor(release))
+    until("doctor advises a backup", lambda: "stele backup" in _doctor(release))
     shell.run(advice_in(_doctor(release)))
     until("doctor has no more advice", lambda: not runbook.suggested_commands(_doctor(release)))
 
@@ -37,7 +37,7 @@ def _restore_in_place(release: Release, shell: Shell) -> None:
     (replay,) = advice_in(release.wait_for_job("restore-all"))
     receipt = release.stele("erase", "--key=erased", "--output=json")
     (shell.directory / "FILE").write_text(receipt)
-    backup = [found for found in advice_in(shell.run([replay])) if "create job" in found]
+    backup = [found for found in advice_in(shell.run([replay])) if "stele backup" in found]
     expect(backup, "the receipt advises a backup")
     release.run_job("verify")
 
@@ -45,8 +45,7 @@ def _restore_in_place(release: Release, shell: Shell) -> None:
 def _restore_into_new_release(release: Release, shell: Shell) -> None:
     """Let the controller restore the backup, and run the commands in its log."""
     release.lose_all_but_the_backup()
-    copy = runbook.commands(runbook.NEW_RELEASE)
-    shell.run(command.replace("drill", release.namespace) for command in copy)
+    shell.run(runbook.commands(runbook.NEW_RELEASE)[:1], in_namespace=True)
     source = {"from": "/backup/stele", "existingClaim": f"{NAME}-backup"}
     release.deploy(backup={}, restore=source | {"identitySecret": "original"})
     suggested = advice_in(release.controller_log())

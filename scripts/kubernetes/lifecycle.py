@@ -214,7 +214,7 @@ def _install_previous(release: Release, directory: Path) -> None:
     current, release.chart = release.chart, directory / "deploy" / "helm"
     tokens = TOKENS | {"retired": {"allow": ["read"]}}
     values = {"image": {"name": release.setup.previous}, "tokens": tokens, "config": _VALID_CONFIG}
-    release.deploy(**values, nodes=4, backup={"size": "1Gi"})
+    release.deploy(**values, nodes=4, backup={"size": "1Gi", "follow": previous.version >= (0, 7)})
     release.chart = current
 
 

@@ -242,9 +242,10 @@ def _expect_own_node_keys(release: Release) -> None:
     say(f"the mounted node key wraps all pages of {len(nodes)} nodes")
 
 
-def uninstalled(setup: Setup) -> bool:
+def uninstalled(setup: Setup, *, gitops: bool) -> bool:
     """Lose the release, its Secrets and its nodes' volumes, and recover by the manual."""
     with namespace("uninstalled", setup) as release, operator_shell(release) as shell:
+        release.gitops = gitops
         _create_node_keys(release)
         before = _lose_release(release, shell)
         # The nodes' keys are lost too. A restore needs only the backup's key.

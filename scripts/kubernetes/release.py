@@ -124,11 +124,19 @@ class Release:
         script = f"printf %s {shlex.quote(content)} | {shlex.join(('stele', 'put', *options))}"
         self.kubectl("exec", f"{NAME}-0", "--", "sh", "-c", script)
 
+    def uninstall(self) -> None:
+        """Delete the release's objects, except its claims and Secrets."""
+        if self.gitops:
+            kinds = "all,configmaps,poddisruptionbudgets,serviceaccounts,roles,rolebindings"
+            self.kubectl("delete", kinds, f"--selector=app.kubernetes.io/instance={NAME}")
+        else:
+            self.run("helm", "uninstall", NAME, "--wait")
+        until("the nodes are gone", lambda: not self.pods())
+
     def lose_all_but_the_backup(self) -> None:
         """Uninstall the release, and delete all Secrets and the nodes' claims."""
         claims = [f"data-{pod}" for pod in self.pods()]
-        self.run("helm", "uninstall", NAME, "--wait")
-        until("the nodes are gone", lambda: not self.pods())
+        self.uninstall()
         self.kubectl("delete", "secrets", "--all")
         self.kubectl("delete", "pvc", *claims)
 

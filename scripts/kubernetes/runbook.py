@@ -8,6 +8,8 @@ from scripts.kubernetes.release import NAME, TREE
 SAVING: Final = "Save the Secret and the values"
 LOST_VOLUMES: Final = "Restore after the loss of all volumes"
 LOST_RELEASE: Final = "Restore after the loss of the release"
+BEHIND: Final = "Restore a cluster that is behind its follower"
+SALVAGE: Final = "Salvage a damaged backup"
 NEW_RELEASE: Final = "Restore into a new release"
 #: The page's name for the release. After `--`, the same word is the program.
 _RELEASE_NAME: Final = re.compile(r"(?<!-- )\bstele\b")
@@ -28,9 +30,16 @@ def commands(heading: str, *steps: int) -> list[str]:
     return [_RELEASE_NAME.sub(NAME, command) for command in indented_commands(text)]
 
 
+def apply_function(*, gitops: bool) -> str:
+    """Return the page's definition of the shell function `apply`, for Helm or for manifests."""
+    definitions: list[str] = re.findall(r"(?ms)^    release=.*?^    }$", section("Install"))
+    return _RELEASE_NAME.sub(NAME, definitions[gitops])
+
+
 def indented_commands(text: str) -> list[str]:
     """Return the commands that have lines of their own, without their comments."""
-    lines = re.findall(r"(?m)^ +((?:kubectl|helm|jq) .*)", re.sub(r" \\\n +", " ", text))
+    joined = re.sub(r" \\\n +", " ", text)
+    lines = re.findall(r"(?m)^ +((?:kubectl|helm|jq|(?:release=\w+ )?apply)\b.*)", joined)
     return [line.partition("  #")[0].strip() for line in lines]
 
 

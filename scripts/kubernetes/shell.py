@@ -1,7 +1,9 @@
 """An operator's shell, which runs the commands of the manual and of messages as printed."""
 
+import json
 import os
 import re
+import shlex
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -10,7 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from scripts.kubernetes import runbook
-from scripts.kubernetes.release import TIMEOUT_S, Release
+from scripts.kubernetes.release import NAME, TIMEOUT_S, Release
 from scripts.stage.cluster import ClusterError
 from scripts.stage.expect import expect
 from scripts.stage.report import print_raw
@@ -31,7 +33,6 @@ class Shell:
     def __init__(self, release: Release, directory: Path) -> None:
         self._release = release
         self.directory = directory
-        self._is_helm_3 = release.run("helm", "version", "--short").startswith("v3.")
         (directory / "deploy").symlink_to(release.chart.parent)
         self._config = directory / "kubeconfig"
         self._config.touch(0o600)
@@ -45,8 +46,6 @@ class Shell:
         """Run these steps of a section of the manual, and return their output."""
         commands = runbook.commands(heading, *steps)
         expect(commands, f"{heading!r} has commands in the steps {steps}")
-        if (heading, steps) == (runbook.LOST_VOLUMES, (2,)) and not self._is_helm_3:
-            commands[-1] += " --force-conflicts"  # The step's text says so.
         return self.run(commands, job_fails=job_fails, in_namespace=True)
 
     def run(
@@ -54,11 +53,12 @@ class Shell:
     ) -> str:
         """Run commands, wait for each Job and restart that they start, and return their output."""
         environment = {**os.environ, **({"KUBECONFIG": str(self._config)} if in_namespace else {})}
+        (self.directory / f"{NAME}-values.yaml").write_text(json.dumps(self._release.values))
         outputs = []
         for command in commands:
             print_raw(f"$ {command}")
             outputs.append(output := self._run(command, environment))
-            if job := re.match(r"job\.batch/(\S+) created", output):
+            if job := re.fullmatch(r"job\.batch/(\S+) created\n", output):
                 outputs.append(self._release.wait_for_job(job[1], fails=job_fails))
             elif restarted := re.match(r"(\S+) restarted", output):
                 self._release.kubectl("rollout", "status", restarted[1], f"--timeout={TIMEOUT_S}s")
@@ -68,9 +68,12 @@ class Shell:
         if command.endswith(" --watch") or " logs -f " in command:
             # These run until the operator presses Ctrl-C.
             command = f"timeout 10 {command} || test $? = 124"
+        prelude = runbook.apply_function(gitops=self._release.gitops)
+        if values := self._release.setup.values:
+            prelude = prelude.replace("/helm ", f"/helm -f {shlex.quote(str(values.absolute()))} ")
         try:
             done = subprocess.run(
-                ["bash", "-o", "pipefail", "-c", command],
+                ["bash", "-o", "pipefail", "-c", f"{prelude}\n{command}"],
                 cwd=self.directory,
                 env=environment,
                 stdin=subprocess.DEVNULL,

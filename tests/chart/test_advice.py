@@ -39,6 +39,7 @@ SETTINGS, _ = plan_secure_cluster(
     CLUSTER_ID, [parse_host_spec(RELEASE.place(n, "z")) for n in range(3)]
 )
 KEYED = BackupLine(format_document_id(id_from_idempotency_key(bytes(16), "", "k")), "text", 1)
+TOOLS = "deployment/docs-tools -- stele"
 #: The findings about what a release lacks: a local directory, a load balancer, a former host, or
 #: nodes without authentication.
 NOT_IN_A_RELEASE = ("no-databases", "edge-settings", "returned", "openness")
@@ -100,7 +101,7 @@ def test_restore_of_another_releases_backup_advises_its_identity_secret(stele):
 
 
 @pytest.mark.usefixtures("stele")
-def test_erased_content_is_removed_by_the_backup_job_and_only_from_the_own_backup():
+def test_erased_content_is_removed_by_a_backup_and_only_from_the_own_backup():
     call = Invocation(Path("operator.stele"))
     own, other = (
         restore._advise_on_erased_content(call, source, is_of_this_cluster=True)
@@ -115,7 +116,7 @@ def test_erased_content_is_removed_by_the_backup_job_and_only_from_the_own_backu
 
 
 @pytest.mark.parametrize("code", sorted(FINDING_TYPES_BY_CODE.keys() - NOT_IN_A_RELEASE))
-def test_findings_advise_only_kubectl_and_helm(code):
+def test_findings_advise_only_kubectl(code):
     pod = SETTINGS.node[0]
     nodes = [replace(pod, id=name) for name in ("a1", "a2", "a3", "b1", "b2")]
     style = RemoteCommandRewriter("stele", "DIR", nodes)
@@ -125,14 +126,24 @@ def test_findings_advise_only_kubectl_and_helm(code):
         )
         advice = describe_finding(make_finding(code, "a1", **values)).advice
         for command in advice_in(rewrite_commands_for_cluster(advice, style)):
-            assert command.startswith(("kubectl --namespace prod ", "helm upgrade"))
+            assert command.startswith("kubectl --namespace prod ")
 
 
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
         ("restart --all", "rollout restart statefulset/docs"),
-        ("backup verify X", "create job verify-$(date +%s) --from=cronjob/docs-verify"),
+        ("backup verify X", f"exec {TOOLS} backup verify X"),
+        ("backup s3://b/p --heal", f"exec {TOOLS} backup s3://b/p --heal"),
+        ("backup TARGET --heal", f"exec {TOOLS} backup BACKUP --heal"),
+        ("backup verify --live", f"exec {TOOLS} backup verify BACKUP --live"),
+        ("restore --configure BACKUP", f"exec {TOOLS} restore --configure BACKUP"),
+        ("restore --salvage", f"exec {TOOLS} restore BACKUP --salvage"),
+        (
+            "erase --receipt FILE --backup X",
+            f"exec -i {TOOLS} erase --receipt - --backup X < FILE",
+        ),
+        ("backup --unfollow", "exec statefulset/docs -- stele backup --unfollow"),
         ("erase --receipt FILE", "exec -i statefulset/docs -- stele erase --receipt - < FILE"),
         ("backup - > FILE", "exec statefulset/docs -- stele backup - > FILE"),
         (
@@ -146,6 +157,32 @@ def test_commands_get_their_kubectl_equivalents(command, expected):
         f"stele {command}"
     )
     assert rewritten == f"`kubectl --namespace prod {expected}`"
+
+
+@pytest.mark.parametrize(
+    ("command", "remedy"),
+    [
+        ("leave docs-3", "lower the value nodes"),
+        ("rotate finish --force", "rotation.force"),
+        ("backup X --follow --take-over", "backup.takeOver"),
+        ("backup new-key FILE", "The backup key"),
+        ("layout stage --add docs-3 --zone z", "logs deployment/docs-controller"),
+    ],
+)
+def test_commands_that_the_chart_replaces_are_quoted_in_full(command, remedy):
+    text = HelmRelease("prod", "docs").translate(command)
+    assert f'"stele {command}"' in text
+    assert remedy in text
+
+
+@pytest.mark.parametrize("command", ["backup BACKUP", "restore BACKUP"])
+def test_the_word_backup_names_the_releases_backup(stele, command):
+    assert advice_in(stele(*command.split()), cites=runbook.LOST_RELEASE) == []
+
+
+def test_the_word_backup_is_a_directory_outside_the_chart(monkeypatch):
+    monkeypatch.delenv("STELE_HELM_BACKUP", raising=False)
+    assert backup.location("BACKUP") == "BACKUP"
 
 
 def test_commands_run_in_the_pods_own_region_whatever_the_host_names():

@@ -101,9 +101,18 @@ def test_no_cluster_is_created_beside_the_remains_of_another(clusters, mounted, 
     assert commands == runbook.commands(runbook.LOST_RELEASE, 3)
 
 
-def test_manual_puts_back_the_files_that_it_saves_before_it_installs():
-    saved = [command.rpartition("> ")[2] for command in runbook.commands(runbook.SAVING)]
+def test_manual_puts_back_the_file_that_it_saves_before_it_applies():
+    (saved,) = (command.rpartition("> ")[2] for command in runbook.commands(runbook.SAVING))
     recovery = " ".join(runbook.commands(runbook.LOST_RELEASE))
-    secret, values = (recovery.index(f"-f {file}") for file in saved)
-    assert recovery.index("delete secret docs-nodes") < secret < recovery.index("helm install")
-    assert recovery.index("helm install") < values
+    secret = recovery.index(f"-f {saved}")
+    assert recovery.index("delete secret docs-nodes") < secret < recovery.index("apply")
+
+
+@pytest.mark.parametrize(
+    "heading",
+    [runbook.SAVING, runbook.BEHIND, runbook.LOST_VOLUMES, runbook.LOST_RELEASE, runbook.SALVAGE],
+)
+def test_runbooks_need_no_release_that_helm_knows(heading):
+    commands = runbook.commands(heading)
+    assert commands
+    assert not [command for command in commands if command.startswith("helm")]

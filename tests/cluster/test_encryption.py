@@ -29,7 +29,7 @@ from tests.support.pages import section
 
 pytestmark = pytest.mark.cluster
 
-MANUAL = section("docs/encryption.md#rotating-a-key") + section("docs/kubernetes.md#node-keys")
+MANUAL = section("docs/encryption.md#rotating-a-key") + section("docs/reference/chart.md#node-keys")
 MIB = 1 << 20
 MARK = re.compile(rb"secret-\d{8}")
 ONE_HOST = {"a1": "127.0.1.1"}

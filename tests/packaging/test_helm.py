@@ -134,7 +134,7 @@ def test_notes_name_the_header_limit_that_an_ingress_cannot_set():
 
 
 def test_notes_have_the_manuals_commands_for_saving_and_restoring():
-    assert without_namespace(notes())[-2:] == runbook.commands(runbook.SAVING)
+    assert without_namespace(notes())[-2:-1] == runbook.commands(runbook.SAVING)
     assert runbook.cited_sections(notes()) == [runbook.LOST_RELEASE]
     assert "get secret identity " in notes("existingSecret=identity")
     restoring = notes("backup.size=1Gi", "restore.inPlace=true")
@@ -149,16 +149,16 @@ def test_manual_and_advice_name_only_objects_that_the_chart_creates():
     texts = [HelmRelease("prod", "docs").translate(command) for command in commands]
     texts += [*runbook.commands(runbook.LOST_VOLUMES), *runbook.commands(runbook.LOST_RELEASE)]
     used = set(re.findall(r"(?:cronjob|deployment|statefulset)/[\w-]+", " ".join(texts)))
-    assert len(used) == 5
+    assert len(used) == 4
     assert used <= names
 
 
-def test_every_pod_tells_stele_its_release_and_only_jobs_tell_it_the_backup():
+def test_every_pod_tells_stele_its_release_and_only_those_that_reach_the_backup_name_it():
     for spec in pod_specs(rendered(*RELEASED)):
         container = spec["containers"][0]
         env = {variable["name"]: variable.get("value") for variable in container["env"]}
         assert env["STELE_HELM_RELEASE"] == "prod/docs"
-        has_backup = container["name"] in ("backup", "restore", "verify")
+        has_backup = container["name"] in ("backup", "restore", "verify", "tools")
         assert env.get("STELE_HELM_BACKUP") == ("/backup/stele" if has_backup else None)
         if has_backup:
             assert {"name": "backup", "mountPath": "/backup"} in container["volumeMounts"]
@@ -171,7 +171,7 @@ def test_only_backup_jobs_mount_the_backup_key_and_nothing_else_of_its_secret(va
     items = [{"key": "backup.key", "path": "backup.key"}]
     for spec in pod_specs(rendered("backup.size=1Gi", *values)):
         volumes = {volume["name"]: volume for volume in spec["volumes"]}
-        if spec["containers"][0]["name"] in ("backup", "restore", "verify"):
+        if spec["containers"][0]["name"] in ("backup", "restore", "verify", "tools"):
             source = volumes["operator"]["projected"]["sources"][1]
             assert source == {"secret": {"name": secret, "optional": True, "items": items}}
         else:
@@ -179,23 +179,67 @@ def test_only_backup_jobs_mount_the_backup_key_and_nothing_else_of_its_secret(va
 
 
 @pytest.mark.parametrize("target", ["backup.size=1Gi", "backup.url=s3://b/new"])
-def test_follower_has_the_access_of_backup_jobs_and_pauses_for_a_restore(target):
+def test_deployments_have_the_access_of_backup_jobs_and_the_follower_pauses_for_a_restore(target):
     name, values = ("Deployment", "docs-follower"), (target, "backup.follow=true")
     before, manifests = rendered(target), rendered(*values)
     assert name not in before
     assert manifests["StatefulSet", "docs"] == before["StatefulSet", "docs"]
     kubernetes_validate.validate(manifests[name], "1.27", strict=True)
     pods = {spec["containers"][0]["name"]: spec for spec in pod_specs(manifests)}
-    follower, job = pods["follower"], pods["backup"]
-    for field in ("volumes", "serviceAccountName"):
-        assert follower[field] == job[field]
-    command = ["sh", "-c", 'exec stele backup "$STELE_HELM_BACKUP" --follow']
-    assert follower["containers"] == [
-        job["containers"][0] | {"name": "follower", "command": command}
-    ]
+    job = pods["backup"]
+    for pod in (pods["follower"], pods["tools"]):
+        assert pod["serviceAccountName"] == job["serviceAccountName"]
+        assert all(volume in pod["volumes"] for volume in job["volumes"])
+        for field in ("env", "volumeMounts"):
+            assert all(item in pod["containers"][0][field] for item in job["containers"][0][field])
+    (follower,) = pods["follower"]["containers"]
+    assert follower["command"][-1].endswith('; exec stele backup "$STELE_HELM_BACKUP" --follow')
+    assert "stele_chart.follower" in follower["readinessProbe"]["exec"]["command"][-1]
     assert manifests[name]["spec"]["replicas"] == 1
     assert "--follow --take-over" in json.dumps(rendered(*values, "backup.takeOver=true")[name])
-    assert rendered(*values, "restore.inPlace=true")[name]["spec"]["replicas"] == 0
+    restoring = rendered(*values, "restore.inPlace=true")
+    assert restoring[name]["spec"]["replicas"] == 0
+    assert restoring["Deployment", "docs-tools"]["spec"]["replicas"] == 1
+    waits_s = [
+        found["ConfigMap", "docs-scripts"]["data"]["startup_wait_s"]
+        for found in (before, manifests, restoring)
+    ]
+    assert waits_s == ["0", "300", "0"]
+
+
+def test_tools_pod_needs_a_backup_and_can_be_turned_off():
+    name = "Deployment", "docs-tools"
+    assert name not in rendered()
+    assert name not in rendered(S3, "backup.tools=false")
+    assert name in rendered(S3, "backup.tools=null")
+
+
+@pytest.mark.parametrize("component", ["follower", "tools"])
+def test_container_restarts_only_when_its_s3_key_differs_from_the_secrets(tmp_path, component):
+    manifests = rendered(S3, "backup.follow=true", "s3.existingSecret=key")
+    pod = manifests["Deployment", f"docs-{component}"]["spec"]["template"]["spec"]
+    assert {"name": "s3-key", "mountPath": "/s3"} in pod["containers"][0]["volumeMounts"]
+    probe = pod["containers"][0]["livenessProbe"]["exec"]["command"]
+    probe = [word.replace("/s3/", f"{tmp_path}/") for word in probe]
+    key = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "a b$*\n"}
+    for name, value in key.items():
+        (tmp_path / name).write_text(value)
+    env = key | {"PATH": os.defpath}
+    assert subprocess.run(probe, env=env, check=False).returncode == 0
+    (tmp_path / "AWS_SECRET_ACCESS_KEY").write_text("rotated")
+    done = subprocess.run(probe, env=env, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "rotated" not in done.stdout + done.stderr
+
+
+def test_controller_of_a_rehearsal_prefers_the_machine_that_has_the_backup_volume():
+    tools = rendered("backup.size=1Gi")["Deployment", "docs-tools"]["spec"]["template"]
+    values = "from=/backup/stele", "existingClaim=docs-backup", "identitySecret=original"
+    drill = rendered(*(f"restore.{value}" for value in values), name="drill")
+    pod = drill["Deployment", "drill-controller"]["spec"]["template"]["spec"]
+    (rule,) = pod["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+    wanted = rule["podAffinityTerm"]["labelSelector"]["matchLabels"]
+    assert wanted.items() <= tools["metadata"]["labels"].items()
 
 
 def test_pods_that_mount_the_followers_volume_share_a_machine_and_keep_their_own_affinity():
@@ -204,7 +248,7 @@ def test_pods_that_mount_the_followers_volume_share_a_machine_and_keep_their_own
     specs = pod_specs(rendered("backup.size=1Gi", "backup.follow=true", own))
     pods = {spec["containers"][0]["name"]: spec for spec in specs}
     sharers = {name for name, spec in pods.items() if "claimName" in json.dumps(spec)}
-    assert "follower" in sharers
+    assert {"follower", "tools"} <= sharers
     for name in sharers:
         kept, added = pods[name]["affinity"]["podAffinity"][required]
         assert (kept["topologyKey"], added["topologyKey"]) == ("zone", "kubernetes.io/hostname")

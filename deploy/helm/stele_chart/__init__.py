@@ -25,6 +25,7 @@ Entry points:
     controller.py  the Deployment that makes the cluster match the values
     startup.py     a node's init container
     shutdown.py    a node's preStop hook
+    follower.py    the follower's readiness probe
     smoke.py       `helm test`
 
 The chart ships this package in a ConfigMap. The package must also run in the previous Stele

@@ -228,7 +228,13 @@ def _rollout_step(release: Release, seen: Observed) -> Step | None:
                 f"{pod.rejected}"
             )
     behind = [n for n, pod in pods.items() if n not in updated or not pod.serves]
-    return _wait(f"{_pod_names(release, behind)} to be updated and ready") if behind else None
+    if not behind:
+        return None
+    awaited = f"{_pod_names(release, behind)} to be updated and ready"
+    if all(pod.address and not pod.ready for pod in pods.values()):
+        # A cluster that is behind its backup stays unready until an operator acts.
+        awaited += f" (if that lasts, {release.stele('doctor')} says why)"
+    return _wait(awaited)
 
 
 def _cleanup_step(release: Release, seen: Observed, layout: Layout) -> Step | None:

@@ -47,6 +47,12 @@ securityContext: {{ toJson (.Values.securityContext | default dict) }}
 {{- end }}
 {{- end }}
 
+{{- /* Not empty if NAME-tools runs. `--reuse-values` leaves backup.tools unset, which means true. */}}
+{{- define "stele.hasTools" -}}
+{{- $backup := .Values.backup }}
+{{- if and (or $backup.url $backup.size) (ne (toString $backup.tools) "false") }}true{{ end }}
+{{- end }}
+
 {{- define "stele.scriptsChecksum" -}}
 {{- (.Files.Glob "stele_chart/*.py").AsConfig | sha256sum | trunc 12 }}
 {{- end }}
@@ -64,6 +70,7 @@ restartPolicy, and optionally:
   receipts  whether to mount restore.receiptsSecret, if it is set, at /receipts
   env       more variables, as a map
   probe     a readiness probe
+  lasting   whether it outlives a change of the S3 key, and must restart to get the new one
   deadline  the seconds after which the pod fails
   grace     the seconds that the pod may take to stop
   bare      whether to omit the extra volumes and variables, which a hook cannot rely on
@@ -73,9 +80,13 @@ restartPolicy, and optionally:
 {{- $v := $root.Values }}
 {{- $name := include "stele.fullname" $root }}
 {{- $receipts := and .receipts $v.restore.receiptsSecret }}
+{{- $watchesKey := and .lasting .s3 $v.s3.existingSecret }}
 {{- $isTest := eq .component "test" -}}
 metadata:
   labels: {{- include "stele.labels" (list $root .component $v.jobs.podLabels) | nindent 4 }}
+    {{- if and .claim .lasting }}
+    stele/claim: {{ sha256sum .claim | trunc 12 | quote }}
+    {{- end }}
   {{- with $v.jobs.podAnnotations }}
   annotations: {{ toJson . }}
   {{- end }}
@@ -92,9 +103,9 @@ spec:
   {{- end }}
   terminationGracePeriodSeconds: {{ .grace | default 5 }}
   {{- $affinity := deepCopy ($v.jobs.affinity | default dict) }}
-  {{- $sharers := list "follower" "backup" "restore" "verify" "volume" }}
-  {{- if and .claim $v.backup.follow (has .component $sharers) }}
-  {{- /* Only one machine can mount the backup volume, and the follower never releases it. */}}
+  {{- $sharers := list "follower" "tools" "backup" "restore" "verify" "volume" }}
+  {{- if and .claim (or $v.backup.follow (include "stele.hasTools" $root)) (has .component $sharers) }}
+  {{- /* Only one machine can mount the backup volume, and the Deployments never release it. */}}
   {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict
     "matchLabels" (include "stele.selector" $root | fromYaml)
     "matchExpressions" (list (dict "key" "app.kubernetes.io/component" "operator" "In" "values" $sharers))
@@ -102,6 +113,14 @@ spec:
   {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
   {{- $rules := $affinity.podAffinity | default dict }}
   {{- $_ := set $affinity "podAffinity" (set $rules $required (append (get $rules $required | default list) $term)) }}
+  {{- else if and .claim (eq .component "controller") }}
+  {{- /* The release whose backup this one restores may have the volume mounted. */}}
+  {{- $term := dict "weight" 100 "podAffinityTerm" (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict
+    "matchLabels" (dict "stele/claim" (sha256sum .claim | trunc 12))
+  )) }}
+  {{- $preferred := "preferredDuringSchedulingIgnoredDuringExecution" }}
+  {{- $rules := $affinity.podAffinity | default dict }}
+  {{- $_ := set $affinity "podAffinity" (set $rules $preferred (append (get $rules $preferred | default list) $term)) }}
   {{- end }}
   {{- with $affinity }}
   affinity: {{ toJson . }}
@@ -116,6 +135,19 @@ spec:
       {{- end }}
       {{- with .probe }}
       readinessProbe: {{ toJson . }}
+      {{- end }}
+      {{- if $watchesKey }}
+      # The kubelet updates a mounted Secret, but sets variables only when a container starts.
+      livenessProbe:
+        timeoutSeconds: 10
+        exec:
+          command:
+            - sh
+            - -c
+            - >-
+              for name in AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN; do
+              test ! -f /s3/$name || test "`cat /s3/$name`" = "`printenv $name`" ||
+              { echo "$name has changed, so the container restarts to use it."; exit 1; }; done
       {{- end }}
       env:
         - {name: PYTHONUNBUFFERED, value: "1"}
@@ -166,6 +198,9 @@ spec:
         {{- if .claim }}
         - {name: backup, mountPath: /backup}
         {{- end }}
+        {{- if $watchesKey }}
+        - {name: s3-key, mountPath: /s3}
+        {{- end }}
         {{- if $receipts }}
         - {name: receipts, mountPath: /receipts}
         {{- end }}
@@ -205,6 +240,9 @@ spec:
     {{- with .claim }}
     - {name: backup, persistentVolumeClaim: {claimName: {{ quote . }}}}
     {{- end }}
+    {{- if $watchesKey }}
+    - {name: s3-key, secret: {secretName: {{ quote $v.s3.existingSecret }}, defaultMode: 0440}}
+    {{- end }}
     {{- with $receipts }}
     {{- /* Without the Secret a restore fails, but the controller must still be able to start. */}}
     - {name: receipts, secret: {secretName: {{ quote . }}, optional: true, defaultMode: 0440}}
@@ -228,6 +266,7 @@ spec:
 {{- /* The init container checks that the files named in the settings exist, so it mounts them too. */}}
 {{- define "stele.nodeMounts" -}}
 - {name: own, mountPath: /etc/stele}
+- {name: scripts, mountPath: /chart/stele_chart}
 - {name: scratch, mountPath: /tmp}
 {{- if .Values.tls.existingSecret }}
 - {name: tls, mountPath: /tls}
@@ -294,7 +333,6 @@ spec:
       volumeMounts:
         - {name: files, mountPath: /files}
         - {name: data, mountPath: /var/lib/stele}
-        - {name: scripts, mountPath: /chart/stele_chart}
         {{- include "stele.nodeMounts" . | nindent 8 }}
   containers:
     - name: stele
@@ -306,6 +344,7 @@ spec:
         - -c
         - >-
           export STELE_PINNED_SETTINGS="`cat /etc/stele/pinned`";
+          export STELE_STARTUP_WAIT_S="`cat /chart/stele_chart/startup_wait_s`";
           exec timeout --foreground --preserve-status --kill-after=60 0 stele "$@"
         - stele
       args: [run, /etc/stele/node.stele, --directory=/var/lib/stele]

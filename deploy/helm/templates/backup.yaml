@@ -77,25 +77,40 @@ spec:
           "command" (list "sh" "-c" $command)
         ) | nindent 8 }}
 {{- end }}
+{{- $deployments := dict }}
+{{- if include "stele.hasTools" . }}
+{{- $_ := set $deployments "tools" (dict "command" (list "sh" "-c" "trap exit TERM; sleep infinity & wait")) }}
+{{- end }}
 {{- if $backup.follow }}
+{{- $follow := print `exec stele backup "$STELE_HELM_BACKUP" --follow` (ternary "" " --take-over" (empty $backup.takeOver)) }}
+{{- /* After the first update the pod stays ready, because the doctor and the alerts report a lag. */}}
+{{- $probe := "test -f /tmp/updated || { python -m stele_chart.follower && touch /tmp/updated; }" }}
+{{- $_ := set $deployments "follower" (dict
+  "command" (list "sh" "-c" (print "rm -f /tmp/updated; touch /tmp/started; " $follow)) "grace" 60
+  "release" (toJson (dict "name" (include "stele.fullname" .) "namespace" .Release.Namespace))
+  "probe" (dict "periodSeconds" 5 "timeoutSeconds" 40 "exec" (dict "command" (list "sh" "-c" $probe)))
+) }}
+{{- end }}
+{{- range $component, $pod := $deployments }}
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {{- include "stele.metadata" (dict "root" . "component" "follower" "suffix" "-follower") | nindent 2 }}
+metadata: {{- include "stele.metadata" (dict "root" $ "component" $component "suffix" (print "-" $component)) | nindent 2 }}
 spec:
-  replicas: {{ ternary 1 0 (empty .Values.restore.inPlace) }}
+  replicas: {{ ternary 0 1 (and (eq $component "follower") (not (empty $.Values.restore.inPlace))) }}
   # Never two followers at once.
   strategy: {type: Recreate}
+  # The follower is ready only after its first update, which can take hours.
+  progressDeadlineSeconds: 86400
   revisionHistoryLimit: 2
   selector:
     matchLabels:
-      {{- include "stele.selector" . | nindent 6 }}
-      app.kubernetes.io/component: follower
+      {{- include "stele.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: {{ $component }}
   template:
-    {{- include "stele.jobPod" (dict
-      "root" . "component" "follower" "restartPolicy" "Always" "account" "backup" "grace" 60
+    {{- include "stele.jobPod" (set (merge $pod (dict
+      "component" $component "restartPolicy" "Always" "account" "backup" "lasting" true
       "operator" true "backupKey" true "claim" $claim "s3" (not $claim) "env" $env
-      "command" (list "sh" "-c" (print `exec stele backup "$STELE_HELM_BACKUP" --follow` (ternary "" " --take-over" (empty $backup.takeOver))))
-    ) | nindent 4 }}
+    )) "root" $) | nindent 4 }}
 {{- end }}
 {{- end }}

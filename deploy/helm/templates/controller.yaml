@@ -28,6 +28,9 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "suffix" "-scripts") | nindent 2 }}
 data: {{- (.Files.Glob "stele_chart/*.py").AsConfig | nindent 2 }}
+  # How long a starting cluster waits for the follower to compare it with the backup. It is not in
+  # the nodes' template, where a change would restart them.
+  startup_wait_s: {{ ternary "300" "0" (and (not (empty $v.backup.follow)) (empty $v.restore.inPlace)) | quote }}
 ---
 # Only for upgrades from chart 0.1.0. Its pods mount this file until they are replaced. Overwriting
 # the ConfigMap also disables its monthly CronJob where nothing prunes old objects.

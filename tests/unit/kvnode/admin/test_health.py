@@ -458,11 +458,11 @@ def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
     ("command", "expected"),
     [
         ("renew shop-0", "`kubectl --namespace corp logs deployment/shop-controller`"),
-        ("forget shop-0", "the chart's controller"),
-        ("replace shop-0=HOST", "the chart's controller"),
+        ("forget shop-0", "its controller"),
+        ("replace shop-0=HOST", "its controller"),
         ("replace shop-0", "delete pvc/data-shop-0 pod/shop-0` (this discards the volume)"),
-        ("rotate finish", "`helm upgrade` (set rotation.finish"),
-        ("config set replication.copies 3", "`helm upgrade` (raise replication.copies"),
+        ("rotate finish", "(set rotation.finish"),
+        ("config set replication.copies 3", "(raise replication.copies"),
         ("rotate status", "exec statefulset/shop -- stele rotate status`"),
     ],
 )

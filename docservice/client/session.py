@@ -83,7 +83,7 @@ class Header:
         return ",".join(self._tokens)
 
 
-class _Seen(msgspec.Struct, frozen=True, gc=False):
+class _Seen(msgspec.Struct, frozen=True):
     """What a session knows of one document."""
 
     #: Concurrent requests for a document leave more than one.

@@ -32,7 +32,7 @@
     damage_reports.py         the cluster's list of damaged backups
     backup_interval.py        the option --interval of a follower
     serve_backup.py           the option --backup of `stele serve`
-    serve_restore.py          its restore, catch-up and salvage
+    serve_host.py             the directory, keys and node that its start works on
     serve_peers.py            its start from the backup of several nodes
     tables.py    tables, events and findings for the terminal
 

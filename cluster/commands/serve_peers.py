@@ -4,10 +4,11 @@ from pathlib import Path
 
 from cluster.backup.format.manifest import Manifest
 from cluster.backup.restore import takeover
+from cluster.backup.restore.refusals import has_several_nodes
+from cluster.backup.restore.start import UNREACHABLE_ADVICE
 from cluster.backup.restore.startup import read_saved_ca_key
 from cluster.backup.storage.backends import Storage
 from cluster.commands.hosts import list_referenced_files
-from cluster.commands.serve_restore import UNREACHABLE_ADVICE
 from cluster.directory import FIRST_NODE, ClusterDirectory
 from cluster.errors import CommandError, UsageError, explain_write_errors
 from cluster.hosts import rejoining
@@ -17,10 +18,6 @@ from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import format_count, format_list
-
-
-def has_several_nodes(manifest: Manifest) -> bool:
-    return manifest.configuration is not None and len(manifest.configuration.members) > 1
 
 
 def find_running_nodes(

@@ -6,8 +6,11 @@ finalizing.py   gives an empty cluster the backup's format
 configuring.py  restores the settings, members and copies
 restoring.py    sends the documents
 salvaging.py    withholds the documents that a damaged file may have ended
-decision.py     whether ``stele serve --backup`` serves, catches up, restores or refuses
+start.py        ``start``, which precedes the node of ``stele serve --backup``; it uses the next six
+host.py         what the command or the simulator supplies to it
+decision.py     whether a host serves, catches up, restores or refuses
 evidence.py     reads the facts for that decision
+refusals.py     the errors and warnings for that decision
 startup.py      checks the keys and the target of such a start
 takeover.py     detects a follower that still runs, and fences the old host
 verifying.py    checks the files, and compares them with the live cluster

@@ -19,7 +19,7 @@ import msgspec
 from cluster.backup.format.manifest import Manifest, read_manifest
 from cluster.backup.locations import describe_shared_disk, storage_at
 from cluster.backup.restore.decision import Directory, NoManifest
-from cluster.backup.storage.backends import BackupError
+from cluster.backup.storage.backends import BackupError, Storage
 from cluster.directory import ClusterDirectory
 from cluster.local import credentials
 from cluster.local.foreground import is_rehearsal
@@ -47,8 +47,6 @@ from kvnode.storage.restore_marker import is_outdated, is_restoring
 from kvnode.topology.ids import fingerprint_secret
 from kvnode.topology.settings import ClusterSettings
 
-#: How long a directory with data waits for its target, before it starts without.
-TARGET_TIMEOUT_S: Final = 10.0
 #: A corrupt database is replaced by an empty one, which misses no delete of any time.
 _END_OF_TIME_MS: Final = 2**62
 _RETENTION_KEY: Final = "lifecycle.tombstone_retention_s"
@@ -102,16 +100,22 @@ def _in_child(read: Callable[[], _T], kind: type[_T], timeout_s: float | None) -
 
 
 def _probe(target: str, var: ClusterDirectory) -> Probe:
-    absence, warning = NoManifest.UNREACHABLE, describe_shared_disk(target, var)
+    warning = describe_shared_disk(target, var)
+    return msgspec.structs.replace(probe_storage(target, storage_at), warning=warning)
+
+
+def probe_storage(target: str, open_storage: Callable[[str], Storage]) -> Probe:
+    """Like ``probe_target``, but in this process and without a deadline."""
+    absence = NoManifest.UNREACHABLE
     try:
-        storage = storage_at(target)
+        storage = open_storage(target)
         absence = NoManifest.DAMAGED
         manifest = read_manifest(storage)
     except BackupError as error:
-        return Probe(None, absence, str(error).rstrip("."), warning)
+        return Probe(None, absence, str(error).rstrip("."))
     except OSError as error:
         return Probe(problem=f"{target}: {error.strerror or error}")
-    return Probe(manifest, NoManifest.ABSENT, f"{target} has no backup", warning)
+    return Probe(manifest, NoManifest.ABSENT, f"{target} has no backup")
 
 
 def read_files(var: ClusterDirectory) -> Directory:
@@ -145,11 +149,28 @@ def read_database(
 
 def _read_database(var: ClusterDirectory, files: Directory, manifest: Manifest | None) -> Directory:
     settings = read_cluster_file(var.cluster_file)
-    (node,) = settings.node
-    database = var.node_directory(node.id)
+    database = var.node_directory(settings.node[0].id)
     registry = _read_registry(database, settings)
-    replaced_at_ms = _END_OF_TIME_MS if registry is None else _replaced_at_ms(database)
-    registry = registry or ClusterRegistry()
+    replaced_at_ms = 0 if registry is None else _replaced_at_ms(database)
+    return with_database(files, settings, manifest, registry, replaced_at_ms)
+
+
+def with_database(
+    files: Directory,
+    settings: ClusterSettings,
+    manifest: Manifest | None,
+    registry: ClusterRegistry | None,
+    replaced_at_ms: int,
+) -> Directory:
+    """Add the facts from a database.
+
+    Args:
+        registry: None if the database is corrupt.
+        replaced_at_ms: When the node started over after corruption, or 0.
+    """
+    (node,) = settings.node
+    if registry is None:
+        registry, replaced_at_ms = ClusterRegistry(), _END_OF_TIME_MS
     _, followed_ms = registry.followed_times.get(node.id, ("", 0))
     return msgspec.structs.replace(
         files,

@@ -17,8 +17,8 @@ _PATIENT = "[http]\nrequest_timeout_ms = 30000\n"
 
 def follow_manual(directory, source):
     """Install Stele from a wheel or a git URL in an empty directory, and check each example."""
-    page = (README.parent / "docs/start.md").read_text("utf-8")
-    block = re.search(r"Without a checkout.*?\n\n((?: {4}[^\n]*\n)+)", page, re.DOTALL)
+    page = (README.parent / "docs/reference/build.md").read_text("utf-8")
+    block = re.search(r"# Without a checkout.*?\n\n((?: {4}[^\n]*\n)+)", page, re.DOTALL)
     create, activate, install, start = (line.strip() for line in block[1].splitlines())
     bash(directory, [create, activate, install.replace("SOURCE", shlex.quote(str(source)))])
     # The README names the environment of a checkout.

@@ -13,6 +13,7 @@
     audit/         searches a node's files    access_search/   searches access logs
     recovery/      recovers the documents that were deleted in a period
     install/       sets a host up as a service
+    runner.py      how ``stele serve`` runs a directory, and its systemd service
     key_sources.py finds the node keys for an audit
     key_lists.py   creates and changes a list of node keys
     token_files.py the files from which applications read their tokens

@@ -8,6 +8,7 @@ import typer
 from cluster import directory
 from cluster.admin.cluster import Cluster, ClusterUnreachable, unreachable_error
 from cluster.admin.jobs import show_progress_until_jobs_end, wait_until_probation_ends
+from cluster.backup.writer.running import now_ms
 from cluster.commands import hosts
 from cluster.commands.nodes import report_readiness, stop_for_restart
 from cluster.commands.options import (
@@ -18,8 +19,10 @@ from cluster.commands.options import (
     WaitOption,
 )
 from cluster.commands.status import print_start_or_stop_result
+from cluster.directory import FIRST_NODE, has_database
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import launch, processes
+from cluster.local.restoring import set_database_aside
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
 from cluster.local.survey import explain_stuck_startup
 from cluster.terminal import print_stderr
@@ -53,9 +56,14 @@ def replace(
     If a whole host is lost, pass NODE=HOST, such as a2=10.0.0.9. The command then creates the node
     file for the replacement host, which may have the same address as the old one.
 
+    If the only node of `stele serve --backup` has no database, it is restored from that backup.
+
     A rebuilt node is on probation until it has repaired with its peers, and the command waits for
     that too. It exits with code 1 if a peer that the node needs is unreachable.
     """
+    if nodes == [FIRST_NODE] and not in_place and _needs_its_backup(call):
+        _restore_served_node(call)
+        return
     unready: Sequence[StartingProcess] = ()
     rebuilt, ready = list(nodes), ""
     _warn_of_lost_takes(call.cluster, {node.partition("=")[0] for node in nodes})
@@ -90,6 +98,43 @@ def replace(
         if ready and not on_probation:
             call.report(ready)
     print_start_or_stop_result(call, is_unfinished=bool(unready or (wait and on_probation)))
+
+
+def _needs_its_backup(call: Invocation) -> bool:
+    var = call.var
+    is_served = not var.is_remote and var.served_backup is not None
+    return is_served and not has_database(var.node_directory(FIRST_NODE))
+
+
+def _restore_served_node(call: Invocation) -> None:
+    """Give the node of ``stele serve`` an empty database, which its next start restores."""
+    var = call.var
+    stop_for_restart(call, [FIRST_NODE])
+    with translate_keyboard_interrupt(), var.lock_local_cluster():
+        var.node_directory(FIRST_NODE).mkdir(mode=0o700, parents=True, exist_ok=True)
+        (node,) = directory.nodes_by_name(var, [FIRST_NODE])
+        if aside := set_database_aside(var, node, now_ms()):
+            call.report(f"moved the old files of {FIRST_NODE} to {aside}; delete them later")
+    call.report(f"{FIRST_NODE} is restored from {var.served_backup} when it starts")
+    _start_served_node(call)
+
+
+def _start_served_node(call: Invocation) -> None:
+    """Start a repaired node through its service, or else print how to start it."""
+    if call.var.service is None:
+        call.report("start it with `stele up`")
+        print_start_or_stop_result(call, is_unfinished=True)
+        return
+    unready = launch.start(call.var, [FIRST_NODE], call.console)
+    _report_start(call, unready, explain_stuck_startup(call.cluster) if unready else "")
+
+
+def _report_start(call: Invocation, unready: Sequence[StartingProcess], obstacle: str) -> None:
+    if obstacle:
+        call.report(obstacle)
+    else:
+        report_readiness(call, unready, "the cluster is ready")
+    print_start_or_stop_result(call, is_unfinished=bool(unready))
 
 
 def _warn_of_lost_takes(cluster: Cluster, replaced: Set[str]) -> None:
@@ -267,7 +312,12 @@ def recover_databases(call: Invocation) -> None:
             f"no node of {var.root} has a recoverable database. To recover a document, pass its "
             "id or --key; to check the cluster, run `stele doctor`."
         )
-    if any(processes.find(var, name) for name in recoverable):
+    if processes.file_lock_holder_pid(var.foreground_lock_file) == 1:
+        raise CommandError(
+            "stopping the node would end this container, and this command with it. Stop the "
+            "container, and run this command in another one that has its volume."
+        )
+    if var.service or any(processes.find(var, name) for name in recoverable):
         stop_for_restart(call, list(recoverable))
     with translate_keyboard_interrupt(), var.lock_local_cluster():
         for node in directory.nodes_by_name(var, list(recoverable)):
@@ -276,6 +326,10 @@ def recover_databases(call: Invocation) -> None:
             call.report(
                 f"{name} has recovered its data; you can delete {', '.join(directories)} later"
             )
+    if var.service or var.served_backup:
+        _start_served_node(call)
+        return
+    with translate_keyboard_interrupt(), var.lock_local_cluster():
         stopped = [
             name
             for name in launch.process_names_to_run(settings, console)
@@ -287,8 +341,4 @@ def recover_databases(call: Invocation) -> None:
                 unready = wait_until_ready(starting, timeout_s, console, extend_on_progress=True)
                 if obstacle := explain_stuck_startup(call.cluster) if unready else "":
                     break
-    if obstacle:
-        call.report(obstacle)
-    else:
-        report_readiness(call, unready, "the cluster is ready")
-    print_start_or_stop_result(call, is_unfinished=bool(unready))
+    _report_start(call, unready, obstacle)

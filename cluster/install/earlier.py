@@ -5,13 +5,13 @@ two cron jobs. Nothing that the operator has added to those is dropped without a
 """
 
 import re
-import shlex
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from cluster.errors import UsageError
 from cluster.install.defaults import SERVICE_FILE
 from cluster.install.users import SERVICE_USER
+from cluster.runner import parse_unit_settings, split_unit_command
 
 #: A further line with one of these adds to a list, and the service may not start without it.
 _LIST_SETTINGS: Final = frozenset(
@@ -54,18 +54,10 @@ class Joined(NamedTuple):
     file: Path
 
 
-def _settings(unit: str) -> list[tuple[str, str]]:
-    return re.findall(r"(?m)^[ \t]*(\w+)[ \t]*=[ \t]*(.*?)[ \t]*$", unit.replace("\\\n", " "))
-
-
-def _words(value: str) -> list[str]:
-    return [word.replace("%%", "%").replace("$$", "$") for word in shlex.split(value)]
-
-
 def parse_unit(unit: str) -> Served | Joined:
     """Return the options of a unit that ``stele unit`` has printed. Raises UsageError."""
     try:
-        return _parse_service(dict(_settings(unit)))
+        return _parse_service(dict(parse_unit_settings(unit)))
     except ValueError as error:
         raise UsageError(
             f"cannot adopt {SERVICE_FILE}, because {error}. Change that, or keep managing this "
@@ -79,7 +71,7 @@ def _parse_service(settings: dict[str, str]) -> Served | Joined:
         raise ValueError(f"its user is not {SERVICE_USER}")
     if found := re.search(r"/stele run (\S+) --directory /var/lib/stele'?$", command):
         return Joined(Path(found[1]))
-    words = _words(command)
+    words = split_unit_command(command)
     if "serve" not in words[:-1]:
         raise ValueError("it runs no node")
     return _parse_serve(*words[words.index("serve") + 1 :])
@@ -109,8 +101,12 @@ def _parse_serve(directory: str, *options: str) -> Served:
 
 def required_mounts(unit: str) -> list[Path]:
     """Return the mount points without which a unit does not start."""
-    commands = (value for name, value in _settings(unit) if name == "ExecStartPre")
-    return [Path(_words(command)[1]) for command in commands if command.startswith("+mountpoint ")]
+    commands = (value for name, value in parse_unit_settings(unit) if name == "ExecStartPre")
+    return [
+        Path(split_unit_command(command)[1])
+        for command in commands
+        if command.startswith("+mountpoint ")
+    ]
 
 
 class Edits(NamedTuple):
@@ -123,8 +119,8 @@ class Edits(NamedTuple):
 
 def find_edits(unit: str, printed: str) -> Edits:
     """Compare a unit with the one that this release prints for the same options."""
-    own, edits = _settings(printed), Edits([], [])
-    for name, value in _settings(unit):
+    own, edits = parse_unit_settings(printed), Edits([], [])
+    for name, value in parse_unit_settings(unit):
         if (name, value) not in own and not _VARYING_LINE_PATTERN.match(line := f"{name}={value}"):
             is_added = name in _LIST_SETTINGS or name not in dict(own)
             is_added = is_added and not _RETIRED_LINE_PATTERN.match(line)
@@ -133,7 +129,7 @@ def find_edits(unit: str, printed: str) -> Edits:
 
 
 def overrides_command(drop_in: str) -> bool:
-    return any(name in ("ExecStart", "User") for name, _ in _settings(drop_in))
+    return any(name in ("ExecStart", "User") for name, _ in parse_unit_settings(drop_in))
 
 
 def is_wrapper(script: str) -> bool:

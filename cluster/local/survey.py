@@ -238,7 +238,11 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
     }
     if lost and len(lost) == len(views):
         directories = list(lost.values())
-        yield make_finding("no-databases", *lost, directory=directories, root=quote_path(var.root))
+        finding = make_finding(
+            "no-databases", *lost, directory=directories, root=quote_path(var.root)
+        )
+        kind = {"kind": "backup"} if var.served_backup else {}
+        yield replace(finding, values=finding.values | kind)
     else:
         yield from (make_finding("no-database", name, directory=at) for name, at in lost.items())
     is_served = any(view.state is NodeState.READY for view in views)

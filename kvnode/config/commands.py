@@ -15,6 +15,7 @@ from kvnode.views.pasting import CommandRewriter, RemoteCommandRewriter, needs_c
 DEFAULT_CLUSTER_DIRECTORY: Final = Path("var")
 #: The directory in which a secure local cluster keeps its node files.
 LOCAL_CREDENTIALS_DIRECTORY: Final = "cluster.credentials"
+OPERATOR_CREDENTIALS_FILE: Final = "operator.stele"
 #: These replace the default of ``--var``.
 _CLUSTER_ENVIRONMENT_VARIABLES: Final = ("STELE_CLUSTER", "STELE_VAR")
 
@@ -51,7 +52,11 @@ def console_command_rewriter(
         return RemoteCommandRewriter("stele", "DIR", nodes, own_helm_release())
     # The reader's working directory is unknown.
     root = (home.parent if is_secure else home).absolute()
-    return LocalCommandRewriter(root, stele_executable_command(is_relative=False))
+    program = stele_executable_command(is_relative=False)
+    if is_secure and (root / OPERATOR_CREDENTIALS_FILE).exists():
+        # The node of `stele serve` has peers on other hosts.
+        return RemoteCommandRewriter(program, quote_path(root), nodes)
+    return LocalCommandRewriter(root, program)
 
 
 def quote_path(path: Path) -> str:

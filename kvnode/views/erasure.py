@@ -23,7 +23,8 @@ def describe_secret_id(text: str) -> str:
     """Return the error for a secret's id where only a document's is accepted."""
     return (
         f"{text} is the id of a secret, not of a document, and only its ticket opens it; use "
-        "`stele secret` with its ticket or handle, or `stele erase` to erase it"
+        "`stele secret take` with its ticket, `stele secret status` with its handle, or `stele "
+        "erase` to erase it"
     )
 
 

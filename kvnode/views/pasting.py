@@ -2,16 +2,22 @@
 
 Messages contain commands in backquotes, written for the default cluster: `stele start a2`. For
 another cluster, a command needs an extra option, or must run through ssh or kubectl.
+
+Rules
+-----
+1. A translation never drops a word. If an option has no equivalent, the command stays ``stele``.
+2. The chart tells its pods that it runs them. Host names only show the namespace of a pod, and
+   stand in for that statement outside the pods.
 """
 
 import re
 import shlex
 import textwrap
-from collections.abc import Collection, Sequence
-from typing import Final, Literal, Protocol
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal, NamedTuple, Protocol
 
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.chart import HelmRelease
+from kvnode.views.chart import HelmRelease, cite_runbook
 from kvnode.views.formatting import format_list
 
 _BACKQUOTED_COMMAND_PATTERN: Final = re.compile(r"`[^`]*`")
@@ -72,13 +78,16 @@ def wrap_text(text: str, width: int, indent: str = "") -> str:
     return "\n".join(lines).replace("\0", " ")
 
 
-#: The systemd equivalents of commands that work only on the nodes' own machine.
-_SYSTEMD_COMMAND_BY_VERB: Final = {
+#: The systemd equivalents of commands, with their options, that work only on a node's machine.
+SYSTEMD_COMMAND_BY_VERB: Final = {
     "start": "systemctl start stele",
     "stop": "systemctl stop stele",
     "restart": "systemctl restart stele",
     "replace": "systemctl restart stele",
     "logs": "journalctl -u stele -n 20",
+    # systemd does not wait for a node to be ready.
+    "restart --at-once": "systemctl restart stele",
+    "stop --kill": "systemctl kill --signal=KILL stele",
 }
 #: The commands that interrupt a node's service.
 _NODE_STOPPING_COMMANDS: Final = ("stop", "restart", "replace")
@@ -88,10 +97,34 @@ _POD_DNS_NAME_PATTERN: Final = re.compile(
 )
 
 
+class _Pod(NamedTuple):
+    namespace: str
+    name: str
+
+    @classmethod
+    def from_host(cls, host: str) -> "_Pod | None":
+        found = _POD_DNS_NAME_PATTERN.fullmatch(host)
+        return cls(found["namespace"], found["name"]) if found else None
+
+    @property
+    def release(self) -> HelmRelease:
+        return HelmRelease(self.namespace, host_part_of_node_id(self.name))
+
+    def command(self, verb: str) -> str:
+        """Return the equivalent of ``stele VERB``. Kubernetes recreates a pod that is deleted."""
+        action = {
+            "logs": f"logs --tail=20 {self.name}",
+            "stop --kill": f"delete pod --force --grace-period=0 {self.name}",
+            # A new pod would get the same volume.
+            "replace": f"delete pvc/data-{self.name} pod/{self.name}",
+        }.get(verb, f"delete pod {self.name}")
+        return f"kubectl --namespace {self.namespace} {action}"
+
+
 def copy_node_file_command(file: str, host: str) -> str:
     """Return the command that installs a node file on a host. A new pod gets the current one."""
-    if _POD_DNS_NAME_PATTERN.fullmatch(host):
-        return _ssh_or_kubectl_command("restart", host)
+    if pod := _Pod.from_host(host):
+        return pod.command("restart")
     source = shlex.quote(f"./{file}" if file.startswith("-") else file)
     return f"scp {source} {_scp_target(host)}:{DEFAULT_NODE_FILE_PATH}"
 
@@ -132,6 +165,7 @@ class RemoteCommandRewriter:
     """Rewrites ``stele`` commands for a cluster whose nodes run on other hosts.
 
     ``own_release`` is the Helm release in one of whose pods this process runs, if any.
+    ``own_commands`` has the commands, by node and verb, that need no ssh on this machine.
     """
 
     def __init__(
@@ -140,7 +174,9 @@ class RemoteCommandRewriter:
         directory: str,
         nodes: Sequence[NodeSettings],
         own_release: HelmRelease | None = None,
+        own_commands: Mapping[str, Mapping[str, str]] | None = None,
     ) -> None:
+        self._own_commands = own_commands or {}
         self._own_release = own_release
         self._program = program
         self._command_prefix = f"{program} --cluster {directory}"
@@ -160,24 +196,48 @@ class RemoteCommandRewriter:
             if is_placeholder and (release := self.helm_release(rest[1:])):
                 return release.translate(" ".join(rest[1:]))
             return f"`{self._program} {text.partition(' ')[2]}`"
+        names = [word for word in rest if not word.startswith("-")]
+        action = " ".join((verb, *(word for word in rest if word not in names)))
         # `stele replace NODE=HOST` prepares another host, and runs on the operator's machine.
-        names_host = any("=" in argument for argument in rest)
-        if verb not in _SYSTEMD_COMMAND_BY_VERB or rest in ([], ["--all"]) or names_host:
+        if action not in SYSTEMD_COMMAND_BY_VERB or not names or "=" in "".join(names):
             if release := self.helm_release((verb, *rest)):
-                return release.translate(" ".join((verb, *rest)))
-            return f"`{' '.join((self._command_prefix, verb, *rest))}`"
-        hosts = dict.fromkeys(self._host_by_name.get(name, "HOST") for name in rest)
-        commands = "; ".join(_ssh_or_kubectl_command(verb, host) for host in hosts)
-        return f"`{commands}`{self._describe_command_side_effects(verb, rest, hosts)}"
+                return release.translate(text.partition(" ")[2])
+            return f"`{self._command_prefix} {text.partition(' ')[2]}`"
+        commands = (self._command_for_node(action, name) for name in names)
+        remark = self._describe_command_side_effects(verb, names) + self._name_releases(names)
+        return f"`{'; '.join(dict.fromkeys(commands))}`{remark}"
+
+    def _command_for_node(self, verb: str, name: str) -> str:
+        """Return the command that does the work of ``stele VERB NAME`` on a host or a pod."""
+        if pod := self._find_pod(name):
+            return pod.command(verb)
+        if own := self._own_commands.get(name, {}).get(verb):
+            return own
+        host = self._host_by_name.get(name, "HOST")
+        return f"{ssh_command(host)} {SYSTEMD_COMMAND_BY_VERB[verb]}"
+
+    def _find_pod(self, name: str) -> _Pod | None:
+        """Return the pod of a node or of a placeholder, if the chart runs the cluster."""
+        if pod := _Pod.from_host(self._host_by_name.get(name, "")):
+            return pod
+        if (release := self.helm_release()) is None:
+            return None
+        # A node's id ends with the number of its pod.
+        number = name.rpartition("-")[2]
+        return _Pod(release.namespace, f"{release.name}-{number}" if number.isdecimal() else name)
+
+    def _name_releases(self, names: Sequence[str]) -> str:
+        """Return a remark on where kubectl must point, if each region has a release of its own."""
+        regions = {node.id: node.region for node in self._nodes}
+        named = [*dict.fromkeys(filter(None, map(regions.get, names)))]
+        if len({*regions.values()}) < 2 or not named or not self.helm_release():
+            return ""
+        return f" (in the release of region {format_list(named)})"
 
     def helm_release(self, arguments: Sequence[str] = ()) -> HelmRelease | None:
         """Return the release that runs a command with these arguments; None without the chart."""
-        pods = {node.id: _POD_DNS_NAME_PATTERN.fullmatch(node.host) for node in self._nodes}
-        releases = {
-            node: HelmRelease(pod["namespace"], host_part_of_node_id(pod["name"]))
-            for node, pod in pods.items()
-            if pod
-        }
+        pods = {node.id: _Pod.from_host(node.host) for node in self._nodes}
+        releases = {node: pod.release for node, pod in pods.items() if pod}
         if not pods or len(releases) < len(pods):
             return self._own_release
         named = [releases.get(name) for name in arguments if arguments[0] == "renew"]
@@ -185,9 +245,7 @@ class RemoteCommandRewriter:
         others = [release for node, release in releases.items() if node not in arguments]
         return next(filter(None, (*named, self._own_release, *others, *releases.values())))
 
-    def _describe_command_side_effects(
-        self, verb: str, names: Sequence[str], hosts: Collection[str]
-    ) -> str:
+    def _describe_command_side_effects(self, verb: str, names: Sequence[str]) -> str:
         """Return a remark on the side effects of using ssh or kubectl for ``stele VERB NAMES``.
 
         For example, stopping a node over ssh also stops the other nodes on its host. Returns "" if
@@ -195,12 +253,13 @@ class RemoteCommandRewriter:
         """
         if verb not in _NODE_STOPPING_COMMANDS:
             return ""
-        if any(map(_POD_DNS_NAME_PATTERN.fullmatch, hosts)):
+        if any(map(self._find_pod, names)):
             return {
                 "stop": " (Kubernetes then restarts the node)",
                 "replace": " (this discards the volume)",
             }.get(verb, "")
         # One service runs all nodes of a host.
+        hosts = {*map(self._host_by_name.get, names)}
         others = [
             node.id
             for node in self._nodes
@@ -212,11 +271,9 @@ class RemoteCommandRewriter:
 
     def advice_for_up_down_or_clean(self, verb: WholeClusterCommand) -> str:
         """Return a sentence on what to do instead of ``stele up``, ``down`` or ``clean``."""
-        pods = (_POD_DNS_NAME_PATTERN.fullmatch(node.host) for node in self._nodes)
+        pods = (self._find_pod(node.id) for node in self._nodes)
         # The chart creates one StatefulSet for each region.
-        stateful_sets = dict.fromkeys(
-            (pod["namespace"], host_part_of_node_id(pod["name"])) for pod in pods if pod
-        )
+        stateful_sets = dict.fromkeys(pod.release for pod in pods if pod)
         if not stateful_sets:
             start, stop = (
                 self.rewrite_command("stele start NODE"),
@@ -232,26 +289,10 @@ class RemoteCommandRewriter:
             for namespace, name in stateful_sets
         )
         return {
-            "up": "Kubernetes runs them. If the cluster was stopped, `helm upgrade` starts it.",
+            "up": "Kubernetes runs them. If the cluster was stopped, apply its values again.",
             "down": f"Stop the pods with `{scale_down}`.",
-            "clean": "Run `helm uninstall`, then delete the release's volumes and Secrets.",
+            "clean": f"Follow {cite_runbook('Uninstall')}.",
         }[verb]
-
-
-def _ssh_or_kubectl_command(verb: str, host: str) -> str:
-    """Return the ssh or kubectl command that does the work of ``stele VERB`` on a host or pod.
-
-    A pod is restarted by deleting it, because Kubernetes then recreates it.
-    """
-    pod = _POD_DNS_NAME_PATTERN.fullmatch(host)
-    if pod is None:
-        return f"{ssh_command(host)} {_SYSTEMD_COMMAND_BY_VERB[verb]}"
-    if verb == "replace":
-        # A new pod would get the same volume.
-        objects = f"pvc/data-{pod['name']} pod/{pod['name']}"
-        return f"kubectl --namespace {pod['namespace']} delete {objects}"
-    action = "logs --tail=20" if verb == "logs" else "delete pod"
-    return f"kubectl --namespace {pod['namespace']} {action} {pod['name']}"
 
 
 def advice_to_take_back(node: str, directory: str) -> str:

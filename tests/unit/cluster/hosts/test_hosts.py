@@ -395,9 +395,9 @@ def test_advice_warns_if_a_command_also_stops_the_other_nodes_of_a_host(tmp_path
 @pytest.mark.parametrize(
     ("command", "advice"),
     [
-        ("up", "`helm upgrade`"),
+        ("up", "apply its values again"),
         ("down", "`kubectl --namespace corp scale statefulset my-shop --replicas=0`"),
-        ("clean", "`helm uninstall`"),
+        ("clean", '"Uninstall" in docs/kubernetes.md'),
         ("stop my-shop-1", "`kubectl --namespace corp delete pod my-shop-1` (Kubernetes then rest"),
     ],
 )

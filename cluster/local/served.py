@@ -1,0 +1,91 @@
+"""Starts and stops the node of ``stele serve`` for other commands, without ending its backup.
+
+Only ``stele serve`` runs the follower, and checks a directory against its backup. So:
+
+1. If a service runs that command, the node is started and stopped through the service.
+2. Otherwise ``stele up`` and ``stele start`` run the node in the background, with a warning.
+   Commands that repair the node leave its start to the operator.
+"""
+
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from rich.console import Console
+
+from cluster.directory import FIRST_NODE, ClusterDirectory
+from cluster.errors import CommandError, translate_keyboard_interrupt
+from cluster.local import processes
+from cluster.runner import Service, remove_serve_options
+from cluster.terminal import print_stderr, print_text
+
+_START_TIMEOUT_S: Final = 300.0
+_POLL_INTERVAL_S: Final = 0.05
+
+
+def start_service(var: ClusterDirectory, service: Service, console: Console) -> processes.Process:
+    """Start the service, and wait until it has become the node, which may follow a restore.
+
+    The caller must not hold the directory's lock, because the service takes it.
+    """
+    progress = "`journalctl -u stele` shows the progress"
+    with (
+        translate_keyboard_interrupt(f"the service keeps starting; {progress}"),
+        console.status("starting the service stele"),
+    ):
+        pid, deadline_s = service.start(), time.monotonic() + _START_TIMEOUT_S
+        while not ((process := processes.find(var, FIRST_NODE)) and process.pid == pid):
+            if not Path(f"/proc/{pid}").exists():
+                raise CommandError(
+                    f"the service has exited, and systemd keeps trying. {service.describe_log()}"
+                )
+            if time.monotonic() > deadline_s:
+                raise CommandError(f"the service is still starting or restoring; {progress}.")
+            time.sleep(_POLL_INTERVAL_S)
+    print_text(console, "started the service stele")
+    return process
+
+
+def stop_service(var: ClusterDirectory, console: Console, *, kill: bool = False) -> bool:
+    """Stop the directory's service, and return whether it had been started."""
+    if var.service is None or not var.service.is_started():
+        return False
+    with console.status("stopping the service stele"):
+        var.service.stop(kill=kill)
+    print_text(console, "stopped the service stele; if it is enabled, the next boot starts it")
+    return True
+
+
+@contextmanager
+def starting_in_background(var: ClusterDirectory) -> Iterator[None]:
+    """Apply the module's rules to a block that starts the node without ``stele serve``."""
+    if var.service:
+        raise CommandError(f"the service stele runs {FIRST_NODE}. Start it with `stele up`.")
+    command, has_follower = var.rewrite_command("stele up"), var.served_backup is not None
+    yield
+    remove_serve_options(var.root)
+    if has_follower:
+        print_stderr(
+            f"stele: {FIRST_NODE} now runs without its backup, which only `stele serve` updates "
+            f"and checks. To get it back, run {var.rewrite_command('stele down')}, and then "
+            f"{command}."
+        )
+
+
+@contextmanager
+def explaining_options_of_service(var: ClusterDirectory, *, is_single_run: bool) -> Iterator[None]:
+    """If a refused start advises options, add how to pass them to the directory's service."""
+    try:
+        yield
+    except CommandError as error:
+        if var.service and not is_single_run and re.search(r"(?<!\S)--\w", str(error)):
+            error.args = (
+                f"{error}\nThe service keeps trying with the options in its unit. To add an option "
+                f"once, run `stele down`, then `{var.serve_command()} --prepare-only` with that "
+                "option, and then `stele up`. To change the backup, run `stele install --backup "
+                "TARGET --take-over`.",
+            )
+        raise

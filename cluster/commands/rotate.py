@@ -23,6 +23,7 @@ from cluster.hosts import members
 from cluster.hosts.files import CA_CERTIFICATE_FILE, ClusterFiles
 from cluster.hosts.rotation import Progress, Rotation, fetch_progress
 from cluster.hosts.rotation_status import (
+    installed_token_files,
     left_behind_finding,
     repeatable_step,
     service_name,
@@ -159,8 +160,9 @@ def start(
         f"1. Give applications and your own load balancers {root / CA_CERTIFICATE_FILE}, which now "
         "has both CAs. Stele's Python clients reread the file; restart other programs. Java's "
         "keytool imports only a file's first certificate, so split the file and import both.",
-        "2. Give each application a new token under its present name, and each other operator a "
-        "new file (`stele operator new NAME`).",
+        "2. Give each application a new token under its present name (`stele token renew FILE` "
+        "replaces one in its file), and each other operator a new file (`stele operator new "
+        "NAME`).",
         f"3. Replace every copy of {root / OPERATOR_CREDENTIALS_FILE}, such as the backup host's.",
         f"4. Run `stele rotate finish{call.lasting_options}`.",
     )
@@ -263,6 +265,13 @@ def _describe_old_tokens(call: Invocation, progress: Progress) -> Iterator[Print
         f"\nReplace or revoke these tokens. A token leaves the list {REPLACED_TOKEN_IN_USE_S} s "
         "after its application has switched to a new one of the same name:\n"
     )
-    for arguments in dict.fromkeys(map(token_arguments, progress.old_tokens)):
-        yield "  " + call.var.rewrite_command(f"stele token new {arguments}").strip("`")
+    # A finished rotation has retired the old tokens, so they cannot be renewed.
+    files = installed_token_files(call.var) if progress.phase != "complete" else {}
+    for command in dict.fromkeys(
+        f"stele token renew {files[use.name]}"
+        if use.name in files
+        else f"stele token new {token_arguments(use)}"
+        for use in progress.old_tokens
+    ):
+        yield "  " + call.var.rewrite_command(command).strip("`")
     yield "\nA token that you did not issue may be a thief's. Run `stele token revoke NAME` for it."

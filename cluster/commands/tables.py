@@ -209,7 +209,7 @@ def format_log_event(node: str, event: Mapping[str, Any]) -> Text:
 
 
 def print_findings(findings: Sequence[Finding], style: CommandRewriter, console: Console) -> None:
-    """Print the findings of ``stele doctor`` with their fixes, and a summary line."""
+    """Print the findings of ``stele doctor`` with their codes and fixes, and a summary line."""
     merged = group_findings(findings)
     for finding in merged:
         colour, severity, description = (
@@ -219,7 +219,7 @@ def print_findings(findings: Sequence[Finding], style: CommandRewriter, console:
         )
         console.print(f"[{colour}]{severity:8}[/] ", end="", soft_wrap=True)
         summary = _indent_and_wrap(
-            f"{description.affected_nodes_text}: {description.symptom}", console
+            f"{description.affected_nodes_text}: {description.symptom} [{finding.code}]", console
         )
         print_text(
             console,
@@ -232,6 +232,8 @@ def print_findings(findings: Sequence[Finding], style: CommandRewriter, console:
         verdict = "nothing needs to be done"
         if any(finding.code in ("settings-unread", "credentials-unread") for finding in merged):
             verdict = "no problem was found, but some checks could not run"
+        if any(finding.code in ("no-backup", "backup") for finding in merged):
+            verdict = "no problem was found, but there is no current backup"
     print_text(console, "\n" * bool(merged) + verdict)
 
 

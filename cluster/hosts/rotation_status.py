@@ -4,6 +4,7 @@ import shlex
 import ssl
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from cluster.admin.cluster import Cluster, ClusterUnreachable, map_in_threads
 from cluster.admin.operator_file import OperatorFile
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
+from cluster.install.defaults import TOKENS_DIRECTORY
+from kvnode.config.commands import quote_path
 from kvnode.security.trust import Stage, newest_authority_fingerprint
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
@@ -26,6 +29,7 @@ from kvnode.views.credentials import (
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.formatting import format_duration
 from kvnode.views.nodes import IssuedTokensSummary
+from kvnode.views.templates import FindingValues
 
 #: Each process's report, or the reason why there is none.
 Reports = Mapping[str, CredentialsView | NoResponse]
@@ -104,17 +108,26 @@ def expiring_operator_file_findings(own: OperatorFile, reports: Reports) -> Iter
             )
 
 
-def expiring_token_findings(reports: Reports) -> Iterator[Finding]:
+def installed_token_files(var: ClusterDirectory) -> dict[str, str]:
+    """Return the files that the timer of this cluster's service renews, quoted, by their name."""
+    with suppress(OSError):
+        if var.service:
+            return {file.name: quote_path(file) for file in TOKENS_DIRECTORY.iterdir()}
+    return {}
+
+
+def expiring_token_findings(reports: Reports, files: Mapping[str, str] = {}) -> Iterator[Finding]:
     """Yield a finding for each token in use that expires soon, or has expired."""
     views = received_views(reports)
     for use in tokens_in_use(use for view in views for use in (*view.tokens, *view.expired_tokens)):
         if use.expires_soon:
+            values = FindingValues(host=use.client, arguments=token_arguments(use))
+            if use.name in files:
+                values |= {"kind": "token-file", "file": files[use.name]}
             yield make_finding(
                 "token-expiring" if use.left_s > 0 else "token-expired",
                 f"token {use.name}",
-                why=format_duration(abs(use.left_s)),
-                host=use.client,
-                arguments=token_arguments(use),
+                **values | {"why": format_duration(abs(use.left_s))},
             )
 
 
@@ -168,7 +181,7 @@ def left_behind_finding(var: ClusterDirectory, node: NodeSettings, file: Path) -
     return make_finding(
         "rotation-missed",
         node.id,
-        kind="copy" if var.is_remote and not node.host.endswith(".svc") else "restart",
+        kind="copy" if var.is_remote and not var.helm_release else "restart",
         host=node.host,
         file=str(file),
     )
@@ -182,7 +195,7 @@ def credentials_findings(
     if expiring := files.operator_file().expiry_finding(time.time()):
         yield expiring
     yield from expiring_operator_file_findings(files.operator_file(), reports)
-    yield from expiring_token_findings(reports)
+    yield from expiring_token_findings(reports, installed_token_files(cluster.var))
     readable = [node for node in responding if isinstance(reports[node.id], CredentialsView)]
     yield from _mixed_tenant_findings(cluster, readable, time.time())
     own, views = files.operator_bundle(), received_views(reports)

@@ -26,6 +26,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     key_usage.py    which node keys are still in use
     poller.py       the state of repeated polling, for the console and live commands
     doctor.py       the findings and the overall state of a cluster
+    outages.py      withholds irreversible advice during a brief outage
     tables.py       tables that both the console and commands show
 
     findings.py     problems as data, and their conversion into messages

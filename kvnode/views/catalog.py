@@ -16,6 +16,7 @@ from kvnode.views.templates import (
     FindingType,
     Severity,
     Template,
+    TemplateContext,
     first_value,
     format_command_arguments,
     format_counts,
@@ -63,6 +64,24 @@ _OPERATOR_FILE_ADVICE: Final[Mapping[str, Template]] = {
         f"the file with the new {first_value(v['file'])}"
     ),
 }
+
+#: The advice for a token in the directory that the timer of ``stele install`` renews.
+_TOKEN_FILE_ADVICE: Final[Mapping[str, Template]] = {
+    "token-file": lambda v: (
+        f"renew it with `stele token renew {first_value(v['file'])}`, and make sure that the "
+        "application reads that file again; if the timer has failed, `journalctl -u stele-tokens` "
+        "shows why"
+    ),
+}
+_REGION_RUNBOOK: Final = 'if it does not return, see "Losing a region" in docs/regions.md'
+
+
+def _advise_new_token(v: TemplateContext) -> str:
+    return (
+        f"replace it with `stele token new {first_value(v['arguments'])}`, or renew a file that "
+        "holds it with `stele token renew FILE`"
+    )
+
 
 #: The findings under their headings in the manual.
 FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]] = {
@@ -323,7 +342,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             symptom=lambda v: (
                 f"expires in {format_values(v['why'])}, used by {format_values(v['host'])}"
             ),
-            advice=lambda v: f"replace it with `stele token new {first_value(v['arguments'])}`",
+            advice=_advise_new_token,
+            advice_by_kind=_TOKEN_FILE_ADVICE,
             cause=(
                 "A token that was used within the last day expires soon. The warning ends when a "
                 "newer token of the same name has taken its place, or when it is revoked."
@@ -336,7 +356,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"expired {format_values(v['why'])} ago, so the requests of "
                 f"{format_values(v['host'])} are rejected"
             ),
-            advice=lambda v: f"replace it with `stele token new {first_value(v['arguments'])}`",
+            advice=_advise_new_token,
+            advice_by_kind=_TOKEN_FILE_ADVICE,
             cause=(
                 "A client has sent an expired token within the last day. The finding ends when a "
                 "newer token of the same name has taken its place, or when it is revoked."
@@ -1078,7 +1099,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice="keep its peers up and wait: a repair with them ends the probation",
             advice_by_kind={
                 "unreachable": lambda v: (
-                    f"bring back or replace {format_values(v['others'])}, which it cannot reach: "
+                    f"bring back {format_values(v['others'])}, which it cannot reach: "
                     "the probation ends only after a repair with its peers"
                 ),
             },
@@ -1100,6 +1121,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"{format_values(v['fullest'])}` continues without the data that only these nodes "
                 "had"
             ),
+            advice_by_kind={
+                "brief": lambda v: (
+                    f"run `stele start {v['nodes']}`; after five minutes without that data, `stele "
+                    "doctor` shows how to continue"
+                ),
+            },
             cause="The replicas that are up wait to be rebuilt from a replica that is down.",
             symptom_is_about_node_group=True,
         ),
@@ -1298,8 +1325,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.CRITICAL,
             symptom="is a backup with a missing or corrupt file, so its restore would fail",
             advice=lambda v: (
-                f"copy the data again with `stele backup {first_value(v['arguments'])} --heal`, on "
-                "the host that writes that backup"
+                f"copy the data again with `stele backup {first_value(v['arguments'])} --heal`, "
+                "wherever that backup is written"
             ),
             cause="A verification or the follower has found the damage. A follower heals its own "
             "backup once all nodes are up. The finding also ends when `stele backup verify` "
@@ -1349,6 +1376,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"the region is permanently lost, `stele region gone {format_values(v['region'])}` "
                 "lets the others continue without it"
             ),
+            advice_by_kind={
+                "brief": (
+                    "check that its hosts are up, and check the network and firewalls on the way; "
+                    f"{_REGION_RUNBOOK}"
+                ),
+            },
             cause="The region is down, or cut off from both you and the other regions.",
         ),
         "region-cut-off": FindingType(
@@ -1369,14 +1402,17 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "region-blocks-takes": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"cannot vote, so in {format_values(v['others'])}, takes and create-only puts "
-                "fail, except takes of documents whose home is reachable"
+                "has no quorum that the other regions can reach, so in "
+                f"{format_values(v['others'])}, takes and create-only puts fail; a secret can "
+                "still be taken if the region that created it can be reached"
             ),
             advice=lambda v: (
-                f"restore the region, or run `stele region gone {format_values(v['region'])}` to "
-                "continue without it; that loses the writes that only this region has, no take "
-                "returns a document with this home any more, and the region must be rebuilt"
+                "start its nodes, or repair the network; if the region is permanently lost, `stele "
+                f"region gone {format_values(v['region'])}` continues without it, which loses the "
+                "writes that only this region has and the secrets that it created, and the region "
+                "must then be rebuilt"
             ),
+            advice_by_kind={"brief": f"start its nodes, or repair the network; {_REGION_RUNBOOK}"},
             cause="The region is down or cut off, or has too few nodes up for a majority.",
         ),
         "region-behind": FindingType(
@@ -1498,6 +1534,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"run `stele start {format_command_arguments(v['names'])}`, or `stele replace "
                 f"{format_command_arguments(v['names'])}` if the disk is lost"
             ),
+            advice_by_kind={
+                "brief": lambda v: f"run `stele start {format_command_arguments(v['names'])}`"
+            },
             cause="A layout change needs every member of the region, and a member is down.",
             degrades_cluster=False,
         ),
@@ -1558,6 +1597,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"up --cluster NEW --like {format_values(v['root'])}` and fill it with `stele "
                 "restore BACKUP --cluster NEW`"
             ),
+            advice_by_kind={
+                "backup": lambda v: (
+                    "mount the disk again; if it is lost, restore the backup with `stele replace "
+                    f"{v['node']}`"
+                ),
+            },
             cause="The data directories of all nodes are missing.",
             symptom_is_about_node_group=True,
         ),

@@ -1,20 +1,21 @@
 """The troubleshooting page, from the catalog of findings and the Prometheus alert rules."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 from kvnode.views.catalog import FINDING_TYPES_BY_CATEGORY, FINDING_TYPES_BY_CODE, FindingCode
 from kvnode.views.findings import describe_finding, make_finding
-from kvnode.views.rejections import ADVICE_BY_REJECTION, HandshakeRejection
+from kvnode.views.rejections import ADVICE_BY_REJECTION
 from kvnode.views.templates import FindingType, FindingValues
 from scripts.reference.markdown import paragraph, table
 
 RULES: Final = Path(__file__).parents[2] / "deploy" / "prometheus" / "rules.yml"
 #: Example values for the findings' messages.
 EXAMPLE_VALUES: Final = FindingValues(
-    kind="REASON", why="REASON", reasons="REASONS", others=["a2", "a3"], names=["b1", "b2"],
+    kind="", why="REASON", reasons="rebuilding 3 partitions",
+    others=["a2", "a3"], names=["b1", "b2"],
     fullest="a3", slowest="b2", region="b", zones=["z1", "z2"], host="HOST", hosts="HOSTS",
     port=10101, ports=[9101, 9102], log="LOG", directory="DIR", root="var", keys="KEYS",
     phase="PHASE", count=2, copies=3, replaced=1, pushed=2, pulled=2, left=1, fullness=0.6,
@@ -24,11 +25,48 @@ EXAMPLE_VALUES: Final = FindingValues(
 )  # fmt: skip
 EXAMPLE_VALUES_BY_KIND: Final = {
     "operator-copy": FindingValues(arguments="--cluster DIR renew", file="operator.stele"),
+    "token-file": FindingValues(file="/etc/stele/tokens/shop"),
 }
+#: A reason that each finding really gives, in place of REASON.
+_EXAMPLE_REASONS: Final[Mapping[FindingCode, str]] = {
+    "taken": "port 10101 is used by a node of cluster 5e1f, but a1 belongs to cluster 9c2a",
+    "hangs": "no response within 2 s",
+    "silent": "reported by its peers",
+    "barred": "its certificate has expired",
+    "moved": "a2 responded at the address of a1",
+    "connections": "recently rejected new clients: the limit of 10,000 connections was reached",
+    "memory": "recently rejected large requests: clients reached their memory limit of 256 MiB",
+    "certificate": "has a certificate that expires in 9 days",
+    "token-expiring": "3 days",
+    "token-expired": "10 min",
+    "rotation-lagging": "is connected with earlier credentials",
+    "provider": "cannot fetch the identity provider's keys (using the cached keys): Connection "
+    "refused",
+    "access-log": "12 lines could not be written to /var/log/stele/access.log (No space left on "
+    "device)",
+    "keys-unusable": "its key files are newer than its tables",
+    "node-keys-unreadable": "/etc/stele/node.keys: cannot read the node keys (Permission denied)",
+    "erasure-limit": "tenant shop",
+    "disk-keeps-keys": "btrfs at /var/lib is a copy-on-write file system",
+    "no-discard": "ext4 at /var/lib",
+    "disk-unchecked": "overlay at / does not show how it stores files",
+    "unwiped": "its disk was replaced, emptied or rolled back",
+    "warning": "is low on disk space",
+    "hellos": "cluster secret differs",
+    "settings-failed": "the process's limit on open files allows only 900",
+    "settings-range": "gossip.interval_s = 0.02 is outside its working range (0.1 to 10)",
+}
+_EXAMPLE_VALUES_BY_CODE: Final[Mapping[FindingCode, FindingValues]] = {
+    "purge": FindingValues(kind="unreachable"),
+    "erasure-limit": FindingValues(count=50_000),
+    "settings-failed": FindingValues(keys="http.connections_max"),
+}
+#: The same for the alerts' label ``reason``.
+_EXAMPLE_REASONS_BY_ALERT: Final = {"StelePurgeStuck": "hints", "SteleHintsDropped": "overflow"}
 _INTRODUCTION: Final = """
 Start with `stele doctor`. It lists each problem, worst first, with a command that you can paste.
 This page explains every [finding](#findings) that it reports and every [Prometheus alert](#alerts).
-`stele doctor -o json` shows each finding's `code`. Names and numbers below are examples.
+The doctor prints each finding's code in brackets. Names and numbers below are examples.
 """
 _DEGRADED: Final = """
 `stele status` reports the cluster as degraded, and exits with 1, if a member or the load balancer
@@ -84,13 +122,15 @@ def blocks() -> list[str]:
 
 
 def _finding_rows(code: FindingCode, entry: FindingType) -> Iterator[tuple[str, ...]]:
-    message = describe_finding(make_finding(code, "a1", **EXAMPLE_VALUES))
+    example = EXAMPLE_VALUES | _EXAMPLE_VALUES_BY_CODE.get(code, {})
+    example["why"] = _EXAMPLE_REASONS.get(code, example["why"])
+    message = describe_finding(make_finding(code, "a1", **example))
     advice = _as_sentence(message.advice) or "None needed."
-    if message.advice == ADVICE_BY_REJECTION[HandshakeRejection.OTHER]:
+    if message.advice in ADVICE_BY_REJECTION.values():
         advice = "See [rejected connections](#rejected-connections)."
     yield f"`{code}`", entry.severity.value, message.symptom, entry.cause, advice
     for kind in entry.advice_by_kind:
-        values = EXAMPLE_VALUES.copy()
+        values = example.copy()
         values["kind"] = kind
         values.update(EXAMPLE_VALUES_BY_KIND.get(kind, {}))
         yield (
@@ -113,7 +153,10 @@ def _alert_rows() -> Iterator[tuple[str, ...]]:
         (summary,), (advice,) = (
             re.findall(rf'(?m)^ +{key}: "(.*)"$', rule) for key in ("summary", "do")
         )
-        yield f"`{rule.split()[0]}`", severity, _placeholders(summary), _placeholders(advice)
+        name = rule.split()[0]
+        if reason := _EXAMPLE_REASONS_BY_ALERT.get(name):
+            summary = summary.replace("{{ $labels.reason }}", reason)
+        yield f"`{name}`", severity, _placeholders(summary), _placeholders(advice)
 
 
 def _placeholders(template: str) -> str:

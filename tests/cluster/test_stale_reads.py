@@ -64,7 +64,7 @@ def test_replace_does_not_report_ready_while_the_probation_needs_a_node_that_is_
     for output in (replaced, *(cluster.stele(c, exit_code=1).stdout for c in ("status", "doctor"))):
         text = " ".join(output.split())
         assert "is on probation in 256 partitions" in text
-        assert "bring back or replace a2" in text
+        assert "bring back a2" in text
     metrics = f"{cluster.ops_url('a1')}/metrics"
     assert b"\nstele_probation_partitions 256" in call("GET", metrics).body
     cluster.start("a2")

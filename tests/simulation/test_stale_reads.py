@@ -248,7 +248,7 @@ async def test_node_on_probation_reports_which_peer_it_needs(cluster):
     (finding,) = findings()
     assert finding.severity is Severity.WARNING
     assert "on probation in 16 partitions" in describe_finding(finding).symptom
-    assert "bring back or replace a2," in describe_finding(finding).advice
+    assert "bring back a2," in describe_finding(finding).advice
     await cluster.restart("a2")
     assert [finding.severity for finding in findings()] == [Severity.NOTE]
     await cluster.until_none(findings, 10.0)

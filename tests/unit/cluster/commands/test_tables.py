@@ -90,10 +90,10 @@ def test_findings_wrap_between_words_but_commands_stay_on_one_line(width):
     lines = screen.getvalue().splitlines()
     assert any(f"`{said.suggested_command}`" in line for line in lines)
     assert max(len(line) for line in lines if "\x1b" not in line) <= width
-    assert f"a2: {said.symptom} {said.advice}" in " ".join(screen.getvalue().split())
+    assert f"a2: {said.symptom} [down] {said.advice}" in " ".join(screen.getvalue().split())
     print_findings([down], VAR, Console(file=pipe, width=width))
     first, second, *_ = pipe.getvalue().splitlines()
-    assert (first, second) == (f"critical a2: {said.symptom}", f"{' ' * 9}{said.advice}")
+    assert (first, second) == (f"critical a2: {said.symptom} [down]", f"{' ' * 9}{said.advice}")
 
 
 def known_of(settings, node):

@@ -55,7 +55,7 @@ ONLY_LOCAL = {
 #: The findings, or their kinds, that a local cluster never has.
 ONLY_HOSTS = {"returned", "one-host", "moved", ("rotation-missed", ""), "swallowed"}
 #: Only the doctor of a host that `stele install` has set up reports these.
-ONLY_INSTALLED = {"check-failed"}
+ONLY_INSTALLED = {"check-failed", ("token-expiring", "token-file"), ("token-expired", "token-file")}
 #: These fail unless the nodes run on the command's machine.
 LOCAL_COMMANDS = {"up", "down", "clean", "start", "stop"}
 VALUE_BY_PLACEHOLDER = {"PHASE": "start", "NUMBER": "1"}

@@ -4,7 +4,7 @@ import json
 from urllib.parse import quote, quote_plus
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from docservice.http.wire.bodies import CreatedDocument, Document
@@ -37,6 +37,8 @@ def by_key(key, more=""):
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(key=keys, encode=st.sampled_from([lambda key: quote(key, safe=""), quote_plus]))
+@example(key="session/a:b", encode=quote_plus)
+@example(key="a%2Fb%3A/", encode=quote_plus)
 async def test_document_can_be_read_with_any_key_in_the_query_string(served, key, encode):
     """A space may be sent as %20 or as a plus sign. Keys of the maximum length work too."""
     document_id = await create(served, key)

@@ -14,6 +14,8 @@ Rules
 5. A secret has its own CPU costs, because its create needs no election. It is assumed to write as
    much as a short-lived document that is taken. It leaves a tombstone even if it expires, and is
    assumed to wait for its whole TTL.
+6. A node forwards a read if it does not store the document. A client with the URLs of all nodes
+   routes its reads to replicas, except for one read per node each time that its routes expire.
 
 docs/reference/sizing.md explains the model.
 """
@@ -21,6 +23,7 @@ docs/reference/sizing.md explains the model.
 from math import exp
 from typing import Final, NamedTuple
 
+from docservice.client.retrying import ROUTING_CACHE_TTL_S
 from kvnode.topology.settings import NODES_MAX, SCRUB_INTERVAL_S, LifecycleSettings
 from kvnode.topology.watching import FULL_MESH_NODES_MAX
 
@@ -31,6 +34,7 @@ from kvnode.topology.watching import FULL_MESH_NODES_MAX
 RESOURCE_COST_COEFFICIENTS: Final = {
     "read": 48.0,  # us of CPU for a read on a replica; bench: read, R=1
     "hop": 307.0,  # us to forward a read to another node; growth
+    "routed": 1.0,  # a routed read's cost in a large cluster, to three nodes; growth
     "create": 200.0,  # us for a create, on all replicas together; bench: create, W=1
     "ship": 216.0,  # us for a write from another region; growth
     "rest": 0.0072,  # cores used by an idle node; growth
@@ -87,6 +91,9 @@ class Workload(NamedTuple):
     retention_s: float = LifecycleSettings().tombstone_retention_s
     secrets_per_s: float = 0.0
     secret_ttl_s: float = 300.0
+    #: The processes that route the reads (rule 6), or 0 if reads go to any node. If there are
+    #: several clusters, each process uses all of them.
+    routing_clients: float = 0.0
 
     @property
     def takes_per_s(self) -> float:
@@ -226,9 +233,7 @@ def cpu_cores_per_node(workload: Workload, nodes: int) -> float:
 def request_cost(workload: Workload, nodes: int) -> Cost:
     """Return what requests cost each node, with the erasure that follows a take at once.
 
-    Any node may receive a read, and forwards it if it does not store the document. So a larger
-    cluster forwards a larger fraction of reads. A keyed write from another region is assumed to
-    cost as much as a local one.
+    A keyed write from another region is assumed to cost as much as a local one.
     """
     reads, created, arriving = _node_request_rates(workload, nodes)
     share = workload.copies / nodes
@@ -236,8 +241,10 @@ def request_cost(workload: Workload, nodes: int) -> Cost:
     secrets = share * workload.secrets_per_s
     document_writes = share * (2 * workload.taken_per_s + workload.expiring_per_s)
     hop_us = _cost_coefficient("hop") * _forwarded_read_fraction(workload, nodes)
+    is_routed = workload.routing_clients and nodes > workload.copies
+    read_us = _cost_coefficient("read") * (_cost_coefficient("routed") if is_routed else 1)
     return Cost(
-        cpu_us=reads * (_cost_coefficient("read") + hop_us)
+        cpu_us=reads * (read_us + hop_us)
         + created * _cost_coefficient("create")
         + arriving * _cost_coefficient("ship")
         + document_writes * _cost_coefficient("keyed write")
@@ -324,8 +331,12 @@ def _node_request_rates(workload: Workload, nodes: int) -> tuple[float, float, f
 
 
 def _forwarded_read_fraction(workload: Workload, nodes: int) -> float:
-    """Return the fraction of reads that a node forwards, because it does not store the document."""
-    return max(0.0, 1 - workload.copies / nodes)
+    """Return the fraction of reads that reach a node without their document (rule 6)."""
+    without_routes = max(0.0, 1 - workload.copies / nodes)
+    if not (workload.routing_clients and workload.reads_per_s):
+        return without_routes
+    misses_per_s = workload.routing_clients * nodes / ROUTING_CACHE_TTL_S
+    return min(without_routes, misses_per_s / workload.reads_per_s)
 
 
 def _cost_coefficient(name: str) -> float:

@@ -61,12 +61,20 @@ def capacity(
     size: Annotated[
         int, typer.Option(min=1, max=CONTENT_BYTES_MAX, help="Average document size in bytes.")
     ] = 1024,
+    routing_clients: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            help="Application processes whose client has the URLs of all nodes of its region, and "
+            "so reads directly from replicas (0 = reads go to any node, as through a load "
+            "balancer).",
+        ),
+    ] = 0,
 ) -> None:
     """Estimate how many nodes a workload needs, and which resource is the bottleneck.
 
-    The estimate is based on measurements on one machine; see docs/reference/sizing.md.
-    The measurements
-    used 1 KB documents, so much larger documents need more CPU than estimated.
+    The estimate is based on measurements on one machine; see docs/reference/sizing.md. The
+    measurements used 1 KB documents, so much larger documents need more CPU than estimated.
     """
     for name, number in (
         ("reads", reads),
@@ -77,6 +85,7 @@ def capacity(
         ("secrets", secrets),
         ("secret-ttl-s", secret_ttl_s),
         ("retention-s", retention_s),
+        ("routing-clients", routing_clients),
     ):
         # Typer's own limits let NaN pass.
         if not number <= _NUMBER_MAX:
@@ -85,7 +94,9 @@ def capacity(
     plan = sizing.plan_capacity(
         sizing.Workload(
             reads, writes, documents, regions, copies, size, taken, expiring, retention_s
-        )._replace(secrets_per_s=secrets, secret_ttl_s=secret_ttl_s)
+        )._replace(
+            secrets_per_s=secrets, secret_ttl_s=secret_ttl_s, routing_clients=routing_clients
+        )
     )
     use, shares, nodes = (
         plan.usage_per_node,

@@ -14,7 +14,7 @@ import msgspec
 import typer
 import uvloop
 
-from scripts.bench import backup, scaling
+from scripts.bench import backup, page_views, scaling
 from scripts.bench.ageing import codes, cold_reads, idle
 from scripts.bench.ageing.history import measure_history, measure_sweep
 from scripts.bench.ageing.logins import measure_logins
@@ -36,6 +36,7 @@ from scripts.bench.requests import ROWS
 from scripts.bench.results import ROOT, PageError, Table, is_in_docs, machine, write_to_docs
 from scripts.bench.rotation import measure_rotation
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
+from scripts.bench.routing import measure_routing
 from scripts.bench.secrets import measure as secrets
 from scripts.bench.subjects import measure_subjects
 from scripts.bench.tables import balancers_table, default_table, requests_table
@@ -65,6 +66,7 @@ _TABLES: Final = {
     "peers": list(peers.ROWS_BY_NAME),
     "secrets": secrets.ROWS,
     "scaling": list(scaling.ROWS_BY_NAME),
+    "page-view": ["page-view"],
     "node-loss": ["node-loss"],
     "codes": ["codes"],
     "idle": ["idle"],
@@ -85,6 +87,7 @@ _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "subjects": measure_subjects,
     "databases": measure_databases,
     "growth": measure_growth,
+    "routing": measure_routing,
     "history": measure_history,
     "sweep": measure_sweep,
     "rotation": measure_rotation,
@@ -221,6 +224,7 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         for name, measure, default_rounds in (
             ("codes", partial(codes.measure_codes, secure=secure), codes.ROUNDS),
             ("erasure", erasure.measure_erasure, erasure.ROUNDS),
+            ("page-view", page_views.measure_page_views, page_views.ROUNDS),
         )
         if name in names
     ]

@@ -17,7 +17,7 @@ import ssl
 import time
 from array import array
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 from random import Random
@@ -155,10 +155,10 @@ class _Run:
 
     Args:
         free: The idle connections.
-        more: The closed-loop requests, which a connection sends when no request is due.
+        more: Returns the closed-loop requests that a connection sends when no request is due.
     """
 
-    def __init__(self, free: deque[Link], more: Iterator[Request]) -> None:
+    def __init__(self, free: deque[Link], more: Callable[[Link], Iterator[Request]]) -> None:
         self.responses = Responses()
         self.due = deque[tuple[Request, float]]()
         self.broken = 0
@@ -169,7 +169,7 @@ class _Run:
     def send_next(self, link: Link) -> None:
         if self.due:
             request, due_s = self.due.popleft()
-        elif next_request := next(self._more, None):
+        elif next_request := next(self._more(link), None):
             request, due_s = next_request, time.perf_counter()
         else:
             self._free.append(link)
@@ -200,9 +200,14 @@ class _Run:
 
 
 class Load:
-    """A pool of open connections to one or more servers."""
+    """A pool of open connections to one or more servers.
 
-    def __init__(self, links: Sequence[Link]) -> None:
+    Args:
+        servers: For a routed load, the index of each connection's endpoint.
+    """
+
+    def __init__(self, links: Sequence[Link], servers: Mapping[Link, int] | None = None) -> None:
+        self._servers = servers
         self._free = deque(Random(1).sample(links, len(links)))
         self._count = len(links)
 
@@ -213,17 +218,26 @@ class Load:
             LoadError: a connection broke, or the servers don't keep up.
         """
         if rate_per_s is None:
-            run = _Run(self._free, requests)
+            run = _Run(self._free, self._streams(requests))
             for link in [self._free.popleft() for _ in range(len(self._free))]:
                 run.send_next(link)
         else:
-            run = _Run(self._free, iter(()))
+            run = _Run(self._free, lambda _: iter(()))
             await self._send_at_times(run, requests, rate_per_s)
         while len(self._free) + run.broken < self._count:
             run.check()
             await asyncio.sleep(_POLL_S)
         run.check()
         return run.responses
+
+    def _streams(self, requests: Iterator[Request]) -> Callable[[Link], Iterator[Request]]:
+        if (servers := self._servers) is None:
+            return lambda _: requests
+        by_server: dict[int, list[Request]] = {server: [] for server in servers.values()}
+        for request in requests:
+            by_server[request.server].append(request)
+        streams = {server: iter(own) for server, own in by_server.items()}
+        return lambda link: streams[servers[link]]
 
     async def _send_at_times(
         self, run: _Run, requests: Iterator[Request], rate_per_s: float
@@ -241,14 +255,17 @@ class Load:
 
 
 @asynccontextmanager
-async def connected(endpoints: Sequence[Endpoint], each: int) -> AsyncIterator[Load]:
+async def connected(
+    endpoints: Sequence[Endpoint], each: int, *, is_routed: bool = False
+) -> AsyncIterator[Load]:
     """Open ``each`` connections to every endpoint for a ``with`` block. Raises LoadError."""
     links: list[Link] = []
     try:
         for endpoint in endpoints:
             for _ in range(each):
                 links.append(await open_link(endpoint))  # noqa: PERF401 (closed after an error)
-        yield Load(links)
+        servers = {link: at // each for at, link in enumerate(links)}
+        yield Load(links, servers if is_routed else None)
     finally:
         for link in links:
             link.close()

@@ -36,6 +36,8 @@ class Request(NamedTuple):
     kind: str = ""
     #: Sent a moment after ``content``, in a separate TCP segment.
     late: bytes = b""
+    #: The index of the endpoint that gets the request, in a routed load.
+    server: int = 0
 
 
 def succeeds(received: bytes) -> bool | None:

@@ -91,7 +91,7 @@ class Lane:
         """Return connections that have served a request, and that no server is about to close."""
         if self._load is None or time.monotonic() > self._last_used_s + _IDLE_S_MAX:
             await self.disconnect()
-            links = connected(self._work.endpoints, self._each)
+            links = connected(self._work.endpoints, self._each, is_routed=self._work.is_routed)
             self._load = await self._links.enter_async_context(links)
             await self._servers.burst(self._load, islice(self._work.requests, self._connections))
         return self._load

@@ -135,6 +135,8 @@ class Work(NamedTuple):
     connections: int = 0
     #: The open-loop request rate, or None for a closed loop.
     rate_per_s: float | None = None
+    #: Whether each request of a closed loop goes to its own ``server``.
+    is_routed: bool = False
 
 
 class Side(NamedTuple):

@@ -139,3 +139,10 @@ async def test_request_kinds_are_spread_evenly_across_servers():
     await load(*servers).send(islice(kinds * 100, 200), 4000)
     for of in seen.values():
         assert 20 < of.count("read") < 80
+
+
+async def test_routed_load_sends_each_request_to_its_own_server():
+    servers = [Server(OK) for _ in range(3)]
+    load = Load([each.link for each in servers], {each.link: at for at, each in enumerate(servers)})
+    await load.send(REQUEST._replace(server=at) for at in (0, 2, 2, 0, 2))
+    assert [server.asked for server in servers] == [2, 0, 3]

@@ -61,6 +61,7 @@ SEPARATE_RUNS = {
 RUN_BY = {
     "bench.ageing.cold_database": "scripts/bench/ageing/cold_reads.py",
     "bench.bare": "scripts/bench/servers.py",
+    "bench.page_view_worker": "scripts/bench/page_views.py",
     "corebuild": "Makefile",
     "corebuild.conda_install": "scripts/corebuild/conda.py",
     # It boots several hosts, and downloads Debian for them.

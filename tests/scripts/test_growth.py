@@ -69,6 +69,12 @@ def test_capacity_model_coefficients_match_the_growth_measurements():
         assert RESOURCE_COST_COEFFICIENTS[name] == pytest.approx(value, rel=0.02), name
 
 
+def test_modelled_cost_of_a_routed_read_matches_the_measurement():
+    [read] = [line for line in lines_of("routing") if line[""] == "read"]
+    measured = float(read["routed, to 3"].split()[0])
+    assert RESOURCE_COST_COEFFICIENTS["routed"] == pytest.approx(max(measured, 1), abs=0.01)
+
+
 def test_idle_work_per_node_does_not_grow_with_cluster_size():
     """The test counts traffic and calls, because time would depend on the machine."""
     few, many = (play(traffic, size) for size in ("2x5", "2x10"))

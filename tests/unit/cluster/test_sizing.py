@@ -40,6 +40,7 @@ demands = st.builds(
     secrets_per_s=st.floats(0, 1e5),
     secret_ttl_s=st.floats(0, 1e7),
     retention_s=st.floats(0, 1e8),
+    routing_clients=st.just(0) | st.floats(1, 1e7),
 )
 
 
@@ -80,6 +81,19 @@ def test_modelled_read_cost_on_three_nodes_matches_the_measurement():
         - node_usage(Workload(0, 0, 0, 1), 3).cores
     )
     assert busy * 3 == pytest.approx(reads_per_s * RESOURCE_COST_COEFFICIENTS["read"] / 1e6)
+
+
+def test_routing_saves_the_hop_unless_each_client_reads_too_rarely_to_learn_the_routes():
+    def read_us(clients):
+        workload = Workload(1e6, 0, 0, 1, routing_clients=clients)
+        idle = workload._replace(reads_per_s=0)
+        return 100 * (node_usage(workload, 100).cores - node_usage(idle, 100).cores)
+
+    on_replica = RESOURCE_COST_COEFFICIENTS["read"] * RESOURCE_COST_COEFFICIENTS["routed"]
+    assert read_us(1) == pytest.approx(on_replica, rel=0.001)
+    # Each of these clients reads 1,000 documents a minute, and misses each of the 100 nodes once.
+    assert read_us(60_000) == pytest.approx(on_replica + RESOURCE_COST_COEFFICIENTS["hop"] / 10)
+    assert read_us(1e9) == pytest.approx(read_us(0), rel=0.05)
 
 
 @pytest.mark.parametrize(("name", "row"), [("read", "read, R=1"), ("create", "create, W=1")])

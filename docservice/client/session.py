@@ -241,14 +241,16 @@ class Session:
         Session tokens that were stored under a key move to its document id. A placeholder in place
         of an id is ignored.
         """
-        named = {name_of(key): found for key, found in ids.items() if found != name_of(key)}
+        entries, known = self._seen_by_id, self._ids_by_key
         with STATE_LOCK:
-            entries = self._seen_by_id
-            for name in named.keys() & entries.keys():
-                by_id, by_key = entries.pop(named[name], _UNSEEN), entries.pop(name)
-                entries[named[name]] = _Seen((*by_id.tokens, *by_key.tokens)[-AT_ONCE_MAX:])
-            self._ids_by_key |= named
-            _evict_oldest(self._ids_by_key, RECENT_MAX)
+            for key, found in ids.items():
+                if found == (name := name_of(key)):
+                    continue
+                if by_key := entries.pop(name, None):
+                    tokens = *entries.pop(found, _UNSEEN).tokens, *by_key.tokens
+                    entries[found] = _Seen(tokens[-AT_ONCE_MAX:])
+                known[name] = found
+            _evict_oldest(known, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
         """Discard session tokens that a server has rejected.

@@ -1,4 +1,4 @@
-"""``stele backup --follow`` and ``--unfollow``: starts a follower, and prints its events."""
+"""``stele backup --follow``, ``--unfollow`` and ``--accept-loss``, and a follower's events."""
 
 import secrets
 import time
@@ -76,6 +76,28 @@ def unfollow_cluster(call: Invocation) -> None:
         "no backup follows the cluster now",
         "stop any follower that still runs, because it would register again",
     )
+
+
+def accept_loss(call: Invocation) -> None:
+    """Let a cluster that is closed, or waits for its follower, serve its present state."""
+    responses = call.cluster.send_to_all(routes.ACCEPT_LOSS())
+    was_behind = any(each.was_behind for each in responses.received.values())
+    was_waiting = any(each.was_waiting for each in responses.received.values())
+    if was_behind:
+        lines = [
+            "the cluster serves its present state, although its backup is ahead",
+            "repeat the lost erasures and revocations, and follow a new location with --take-over",
+        ]
+    elif was_waiting:
+        lines = [
+            "the cluster serves without a comparison with its backup",
+            "start the follower, which still closes the cluster if it is behind",
+        ]
+    else:
+        lines = ["the cluster is not closed, so nothing was changed"]
+    for name, error in responses.errors.items():
+        print_stderr(f"stele: {name} was not reached ({error}); it learns this from its peers.")
+    call.print_final_result({"was_behind": was_behind, "was_waiting": was_waiting}, *lines)
 
 
 class _Reporter:

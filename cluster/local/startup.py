@@ -32,7 +32,7 @@ from cluster.local.processes import Process, storage_tool_command_line
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_list
-from kvnode.views.nodes import DECLARED_GONE_REASON, Readiness
+from kvnode.views.nodes import BEHIND_BACKUP_REASON, DECLARED_GONE_REASON, Readiness
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -80,8 +80,10 @@ class StartingProcess:
 
     @property
     def awaits_operator(self) -> bool:
-        """Whether the node cannot become ready before it is added, or its region readmitted."""
-        return self.is_not_cluster_member or DECLARED_GONE_REASON in (self.unready_reason or "")
+        """Whether the node cannot become ready before it is added, readmitted or restored."""
+        reason = self.unready_reason or ""
+        is_excluded = DECLARED_GONE_REASON in reason or BEHIND_BACKUP_REASON in reason
+        return self.is_not_cluster_member or is_excluded
 
     def progress_markers(self) -> set[str]:
         """Return strings that describe the process's startup state.

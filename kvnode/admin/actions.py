@@ -30,7 +30,7 @@ from kvnode.views.erasure import (
     ReplayRequest,
     VerifyReceiptsRequest,
 )
-from kvnode.views.follower import BackupName, Confirmation, MarkRequest, Reservation
+from kvnode.views.follower import BackupName, Confirmation, GateOrder, MarkRequest, Reservation
 from kvnode.views.former_disks import FormerDisksView
 from kvnode.views.layout import CopiesRequest, LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
@@ -117,6 +117,8 @@ def admin_routes(node: Node) -> Sequence[Route]:
         Route(routes.FOLLOWER_MARK, node.followed_backup.mark, MarkRequest),
         Route(routes.FOLLOWER_RESERVE, node.followed_backup.reserve, Reservation),
         Route(routes.FOLLOWER_CONFIRM, node.followed_backup.confirm, Confirmation),
+        Route(routes.FOLLOWER_GATE, node.followed_backup.apply_gate_order, GateOrder),
+        Route(routes.ACCEPT_LOSS, node.followed_backup.accept_loss),
         Route(routes.REPAIR, background.antientropy.repair_now),
         Route(routes.TRUST, background.ledger.unfence_all),
         Route(routes.ADOPT_NODE_KEYS, background.wrapping.confirm_list, None, True),

@@ -131,6 +131,7 @@ def run_readiness_checks(node: Node) -> list[HealthCheckResult]:
         "draining": _UNREADY_REASON_BY_DRAIN_STATE[node.background.drain.state],
         "region": _own_region_problem(node),
         MEMBERSHIP_CHECK_NAME: membership_problem(node),
+        "backup": node.client_gate.closed_reason(),
         "time": node.state.clock_guard.wrong_clock_message,
         "quorum": _quorum_problem(node),
         "peers": _startup_peer_wait_problem(node),
@@ -141,8 +142,9 @@ def run_readiness_checks(node: Node) -> list[HealthCheckResult]:
         CATCH_UP_CHECK_NAME: node.background.region_catch_up.describe_return(),
     }
     if node.is_restoring:
-        # The restore lifts the fences of a database that has replaced a corrupt one.
-        unready |= {"restore": RESTORING_REASON, "fences": ""}
+        # The restore ends a closure, and lifts the fences of a database that has replaced a
+        # corrupt one.
+        unready |= {"restore": RESTORING_REASON, "backup": "", "fences": ""}
     return [HealthCheckResult(name, CheckSeverity.UNREADY, text) for name, text in unready.items()]
 
 

@@ -38,6 +38,7 @@ _NAMES_BY_KIND: Final[Mapping[SettingKind, str]] = {
     "live": """
         replication documents hints http redis trace log antientropy.rate_bytes_per_s
         lifecycle.recovery_window_s lifecycle.erasure_deadline_s regions.batch_bytes_max
+        lifecycle.close_when_behind_backup
     """,
 }
 

@@ -57,6 +57,7 @@ _KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
         "antientropy.scrub_interval_s",
         "documents.reuse_deleted_keys",
         "http.allowed_hosts",
+        "lifecycle.close_when_behind_backup",
         "log.access",
         "storage.node_keys",
     }
@@ -153,6 +154,10 @@ SETTING_DESCRIPTIONS: Final = {
     "lifecycle.clock_skew_max_s": (
         "Maximum clock skew between nodes. A node takes itself out of service if its clock "
         "differs from most others by more than this."
+    ),
+    "lifecycle.close_when_behind_backup": (
+        "Whether the cluster stops serving clients when its follower finds that it lacks erasures, "
+        "deletes or revocations of its backup, as after a rollback of all disks."
     ),
     "regions.outbox_bytes_max": (
         "Size limit of a node's queue of writes for other regions. Beyond it, the oldest writes "

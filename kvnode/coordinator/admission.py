@@ -2,25 +2,28 @@
 
 ``kvnode.replica.partition_states`` decides the same for its replica of one partition.
 
-    rejected while           CREATE  READ  DELETE  TAKE  SECRET_STATUS  WRITE
-    -----------------------  ------  ----  ------  ----  -------------  -----
-    its clock is wrong       x       (1)   (2)     x     (2)
+    rejected while           CREATE  READ  DELETE  TAKE  SECRET_STATUS  SUBJECT  ERASE  WRITE
+    -----------------------  ------  ----  ------  ----  -------------  -------  -----  -----
+    its clock is wrong       x       (1)   (2)     x     (2)                     (2)
     its disk is low          x
-    its disk is full         (3)           x       x
-    its region is returning  x       x     x       x     x
-    its region is gone                                   x              x
-    it joins or leaves                                                  x
-    its disk is unconfirmed                                             x
+    its disk is full         (3)           x       x                             x
+    its region is returning  x       x     x       x     x                       x
+    its backup may be ahead  x       x     x       x     x              x
+    its region is gone                                   x                              x
+    it joins or leaves                                                                  x
+    its disk is unconfirmed                                                             x
 
-WRITE is the last step of every create, delete and take, and also stores other regions' records.
+SUBJECT is an application's listing or erasure of a subject, or its poll of that erasure. ERASE is
+an operator's erasure of a document, which a restore may replay. WRITE is the last step of every
+create, delete and take, and also stores other regions' records.
 
 (1) Only if the result depends on the time (``kvnode.coordinator.clock_checks``). (2) Rejected just
 before the clock is used; every request that may have waited repeats that check. (3) A full disk
 counts as low from the next disk check on.
 
-Native reads bypass this table. They need the replica's right to answer alone, which a wrong clock
-and a returning region both withdraw. An erasure needs a majority, which only its own search can
-show (``kvnode.services.removal.erasure_coordinator``, rule 12).
+Native reads bypass this table. They need the replica's right to answer alone, which a wrong clock,
+a returning region and a backup that may be ahead all withdraw. An erasure needs a majority, which
+only its own search can show (``kvnode.services.removal.erasure_coordinator``, rule 12).
 """
 
 from collections.abc import Callable
@@ -77,6 +80,13 @@ class Admission:
             "and has caught up: use another region, or wait until `stele region back` has finished"
         ).blaming_this_node()
 
+    def backup_ahead(self) -> StoreError | None:
+        if not (reason := self._context.replica.states.closed_reason()):
+            return None
+        return Unavailable(
+            f"this node serves no clients ({reason}): an operator must run `stele doctor`"
+        ).blaming_this_node()
+
     def gone_region(self) -> StoreError | None:
         # Every write gets here, and most clusters have never declared a region gone.
         is_gone = self._regions.state_counters and self._regions.is_own_region_gone
@@ -112,11 +122,31 @@ class Admission:
 #: A kind of request, as the conditions that reject it. The first that holds gives the error.
 RequestKind = tuple[Callable[[Admission], StoreError | None], ...]
 
-CREATE: Final[RequestKind] = (Admission.returning_region, Admission.wrong_clock, Admission.low_disk)
-READ: Final[RequestKind] = (Admission.returning_region,)
-DELETE: Final[RequestKind] = (Admission.full_disk, Admission.returning_region)
-TAKE: Final[RequestKind] = (Admission.wrong_clock, Admission.full_disk, Admission.returning_region)
-SECRET_STATUS: Final[RequestKind] = (Admission.gone_region, Admission.returning_region)
+CREATE: Final[RequestKind] = (
+    Admission.backup_ahead,
+    Admission.returning_region,
+    Admission.wrong_clock,
+    Admission.low_disk,
+)
+READ: Final[RequestKind] = (Admission.backup_ahead, Admission.returning_region)
+DELETE: Final[RequestKind] = (
+    Admission.backup_ahead,
+    Admission.full_disk,
+    Admission.returning_region,
+)
+TAKE: Final[RequestKind] = (
+    Admission.backup_ahead,
+    Admission.wrong_clock,
+    Admission.full_disk,
+    Admission.returning_region,
+)
+SECRET_STATUS: Final[RequestKind] = (
+    Admission.backup_ahead,
+    Admission.gone_region,
+    Admission.returning_region,
+)
+SUBJECT: Final[RequestKind] = (Admission.backup_ahead,)
+ERASE: Final[RequestKind] = (Admission.full_disk, Admission.returning_region)
 WRITE: Final[RequestKind] = (
     Admission.gone_region,
     Admission.joining_or_leaving,

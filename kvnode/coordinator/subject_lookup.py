@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from kvnode.coordinator.admission import SUBJECT, Admission
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.errors import StoreError
 from kvnode.model.subject_lookup import (
@@ -46,11 +47,12 @@ _ROUND_TIMEOUT_MAX_S: Final = 1.0
 class SubjectLookup:
     """Implements ``kvnode.store.DocumentStore.find_subject``, and serves its two operations."""
 
-    def __init__(self, context: CoordinatorContext) -> None:
-        self._context = context
+    def __init__(self, context: CoordinatorContext, admission: Admission) -> None:
+        self._context, self._admission = context, admission
 
     async def find(self, query: SubjectQuery, deadline_s: float) -> SubjectCandidates:
         """Return one page of candidates."""
+        self._admission.require(SUBJECT)
         rings, states = self._context.rings, self._context.node_state.region_states
         regions = [states.own_region, *states.other_active_regions]
         members = [node for region in regions for node in rings.nodes_of(region)]

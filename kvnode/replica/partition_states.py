@@ -10,6 +10,7 @@ several states has the restrictions of them all.
     aside          deletes in a slow commit    yes      yes      no             yes
     region behind  missed a region's writes    yes      yes      no             yes
     wrong clock    misjudged an expiry         yes      yes      no             yes
+    closed         lost backed-up deletes      yes      yes      no             yes
     not read from  missed writes in a move     yes      yes      no             yes
     on probation   lost acknowledged writes    yes      yes (1)  no             no
     without lease  an outdated disk            yes      no       no             no
@@ -25,6 +26,7 @@ owner that has compared the partition with this node.
     aside          on request, or in a long commit  once its earlier changes are durable
     region behind  when its region returns          ``kvnode.services.regions.catchup``
     wrong clock    once its peers outvote it        ``kvnode.clocks.guard``
+    closed         on the follower's verdict        ``kvnode.services.backup.gate``
     not read from  during a layout change           ``kvnode.topology.layout``
     on probation   with a fence, or a lost record   ``kvnode.services.repair.probation``
     without lease  at a start, or when it expires   ``kvnode.services.membership.lease_manager``
@@ -88,6 +90,8 @@ class PartitionStates:
         #: Returns whether reads of a partition go to this node. During a layout change, that is
         #: true of only some owners. The coordinator sets this.
         self.is_read_target = owns
+        #: Returns why this node serves no clients because of its backup, or "". The node sets this.
+        self.closed_reason: Callable[[], str] = str
         #: For each partition, whether it is out of service until it is rebuilt.
         self.fenced = [False] * partitions
         #: Wakes the service that rebuilds fenced partitions.
@@ -137,6 +141,7 @@ class PartitionStates:
             self.is_read_target(partition)
             and self.is_trusted(partition)
             and not self._clock_guard.is_wrong
+            and not self.closed_reason()
         )
 
     def may_answer_alone(self, partition: int) -> bool:

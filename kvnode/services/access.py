@@ -37,6 +37,7 @@ from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.state.registry import ENTRIES_PER_PAGE, ClusterRegistry
 from kvnode.state.registry_kinds import RegistryEntry, is_needed_without_tokens
 from kvnode.topology.ids import NodeId
+from kvnode.views.follower import Closure
 from kvnode.views.former_disks import FormerDisk
 from kvnode.views.nodes import NodeAddress, Quota
 from kvnode.views.rejections import HOST_REPLACED_REASON_SUFFIX
@@ -93,6 +94,18 @@ class AccessRegistrySync(ServiceBase):
     def set_followed_backup(self, backup_id: str) -> None:
         self._broadcast_access_entries(
             self._access_registry.set_followed_backup(backup_id, self.now_s)
+        )
+
+    def adopt_instance_id(self, instance: str) -> None:
+        if entries := self._access_registry.adopt_instance_id(instance, self.now_s):
+            self._broadcast_access_entries(entries)
+
+    def set_instance_id(self, instance: str) -> None:
+        self._broadcast_access_entries(self._access_registry.set_instance_id(instance, self.now_s))
+
+    def set_backup_closure(self, closure: Closure) -> None:
+        self._broadcast_access_entries(
+            self._access_registry.set_backup_closure(closure, self.now_s)
         )
 
     def import_entries(self, entries: Sequence[RegistryEntry]) -> int:

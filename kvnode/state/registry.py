@@ -35,8 +35,10 @@ from kvnode.errors import AdminRequestRefused, CorruptBlock, Unavailable
 from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant
 from kvnode.state.registry_kinds import (
+    BACKUP_CLOSURE,
     FOLLOWED_BACKUP,
     FOLLOWED_TIME,
+    INSTANCE_ID,
     ISSUED_TOKENS,
     KINDS,
     NODE_ADDRESS,
@@ -57,6 +59,7 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.backup import (
     RESTORE_TOKEN_QUOTA_ENTRIES_MAX,
 )
+from kvnode.views.follower import Closure
 from kvnode.views.former_disks import (
     FormerDisk,
     encode_former_disk,
@@ -207,6 +210,23 @@ class ClusterRegistry(RegistryValues):
         key = FOLLOWED_TIME.key(node)
         row = FOLLOWED_TIME.row.pack(self._next_entry_timestamp_s(key, now_s), at_ms)
         self.merge([(key, row + backup_id.encode())], now_s)
+
+    def adopt_instance_id(self, instance: str, now_s: int) -> list[RegistryEntry]:
+        """Store a first instance id, which overrides no later one. Returns the entries to send."""
+        row = INSTANCE_ID.row.pack(0)
+        return self.merge([(INSTANCE_ID.prefix, row + instance.encode())], now_s)
+
+    def set_instance_id(self, instance: str, now_s: int) -> list[RegistryEntry]:
+        """Replace the instance id. Returns the entries to send to other nodes."""
+        key = INSTANCE_ID.prefix
+        row = INSTANCE_ID.row.pack(self._next_entry_timestamp_s(key, now_s))
+        return self.merge([(key, row + instance.encode())], now_s)
+
+    def set_backup_closure(self, closure: Closure, now_s: int) -> list[RegistryEntry]:
+        """Replace the closure. Returns the entries to send to other nodes."""
+        key = BACKUP_CLOSURE.prefix
+        row = BACKUP_CLOSURE.row.pack(self._next_entry_timestamp_s(key, now_s), closure.commit)
+        return self.merge([(key, row + (closure.backup_id + closure.instance).encode())], now_s)
 
     def _count(self, kind: Kind) -> int:
         return sum(known.startswith(kind.prefix) for known in self._entries)

@@ -114,6 +114,7 @@ class LifecycleSettings(_SettingsTable, frozen=True, kw_only=True):
     purge_bucket_s: Annotated[float, Meta(ge=0.001)] = 3_600.0
     sweep_interval_s: _PositiveSeconds = 60.0
     clock_skew_max_s: Annotated[float, Meta(ge=0)] = 5.0
+    close_when_behind_backup: bool = True
 
     @property
     def clock_skew_warning_s(self) -> float:

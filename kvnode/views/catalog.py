@@ -50,7 +50,7 @@ FindingCode = Literal[
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log", "access-log-off", "credentials-unread", "token-expired",
     "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
-    "backup-ahead", "slow", "token-tenants", "check-failed",
+    "backup-ahead", "backup-closed", "backup-wait", "slow", "token-tenants", "check-failed",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -1286,9 +1286,11 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         ),
         "backup-ahead": FindingType(
             Severity.CRITICAL,
-            symptom=lambda _: (
-                "are older than their backup, so erased ones may be served, and revoked tokens "
-                "accepted"
+            symptom=lambda v: (
+                "are older than their backup, so its follower has stopped updating it"
+                if v.get("kind") == "closed"
+                else "are older than their backup, so erased ones may be served, and revoked "
+                "tokens accepted"
             ),
             advice=(
                 "run `stele restore BACKUP`; but if another cluster has written to that backup, "
@@ -1296,6 +1298,29 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             cause="All disks were lost or rolled back, or another cluster has taken over the "
             "followed backup. The follower has stopped updating it.",
+            advice_by_kind={"closed": "run `stele restore BACKUP`; the follower then resumes"},
+        ),
+        "backup-closed": FindingType(
+            Severity.CRITICAL,
+            symptom=(
+                "rejects clients, because the cluster lacks erasures, deletes or revocations that "
+                "its backup has"
+            ),
+            advice=(
+                "run `stele restore BACKUP`, which opens the cluster; or, to serve erased "
+                "documents and accept revoked tokens again, run `stele backup --accept-loss`"
+            ),
+            cause="All disks were lost or rolled back, and the follower has closed the cluster.",
+        ),
+        "backup-wait": FindingType(
+            Severity.WARNING,
+            symptom="rejects clients until the follower has compared the cluster with its backup",
+            advice=(
+                "start all nodes and the backup's follower, and read the follower's log; to serve "
+                "without the comparison, run `stele backup --accept-loss`"
+            ),
+            cause="The whole cluster has started with `STELE_STARTUP_WAIT_S`, which the Helm "
+            "chart sets for a follower. The nodes serve after that many seconds in any case.",
         ),
         "backup-lagging": FindingType(
             Severity.WARNING,

@@ -22,6 +22,8 @@ from msgspec import UNSET
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.nodes import (
+    AWAITING_FOLLOWER_REASON,
+    BEHIND_BACKUP_REASON,
     CATCHING_UP_REASON,
     RESTORING_REASON,
     DrainState,
@@ -91,6 +93,10 @@ def node_view_from_status(
     elif status.drain_state is not DrainState.SERVING and len(status.reasons) == 1:
         # It is not ready only because it was taken out of service.
         trouble = make_finding(status.drain_state.value, node.id)
+    elif BEHIND_BACKUP_REASON in status.reasons:
+        trouble = make_finding("backup-closed", node.id)
+    elif [*status.reasons] == [AWAITING_FOLLOWER_REASON]:
+        trouble = make_finding("backup-wait", node.id)
     elif node.region in status.returning_regions:
         trouble = make_finding(
             "not-ready", node.id, severity=Severity.WARNING, reasons=status.reasons, kind="return"

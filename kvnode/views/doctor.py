@@ -49,6 +49,8 @@ ReplicasByPartition = Sequence[Sequence[str]]
 #: For each node, the peers from which it is disconnected, as reported by either side.
 _DisconnectedPeers = Mapping[str, frozenset[str]]
 
+#: These problems are reported once for all nodes that have them.
+_GATE_CODES: Final[tuple[FindingCode, ...]] = ("backup-closed", "backup-wait")
 #: Backups run daily, and one may take two hours longer than the previous one.
 _BACKUP_AGE_WARNING_S: Final = 26 * 3600.0
 #: Two disconnected nodes are reported after this time. A normal reconnect is faster.
@@ -123,6 +125,7 @@ def diagnose(
     }
     findings = [
         *extra_findings,
+        *_closed_node_findings(views),
         *_network_partition_findings(views),
         *_failed_handshake_findings(views),
         *(make_finding("returned", name, host=host) for name, host in returned),
@@ -220,7 +223,7 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
         if view.node.region in reported_regions:
             continue
         is_reported = view.node.id in stuck and view.status and len(view.status.reasons) == 1
-        if view.problem and not is_reported:
+        if view.problem and not is_reported and view.problem.code not in _GATE_CODES:
             yield view.problem
         for finding in view.findings:
             if finding.code != "slow":
@@ -367,6 +370,14 @@ def _zone_redundancy_findings(
             )
 
 
+def _closed_node_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
+    """Report the nodes that reject clients because of the backup, with one finding per cause."""
+    problems = [view.problem for view in views if view.problem]
+    for code in _GATE_CODES:
+        if names := [problem.nodes[0] for problem in problems if problem.code == code]:
+            yield make_finding(code, *names)
+
+
 def _backup_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report a backup that is damaged, lags, is too old, or is missing."""
     statuses = [view.status for view in views if view.status]
@@ -374,7 +385,8 @@ def _backup_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> It
         yield make_finding("backup-damaged", location, arguments=shlex.quote(location))
     if followed := least_lagging(status.followed_backup for status in statuses):
         if all(view.status and view.status.followed_backup.is_ahead for view in views):
-            yield make_finding("backup-ahead", "documents")
+            is_closed = all(view.problem and view.problem.code == "backup-closed" for view in views)
+            yield make_finding("backup-ahead", "documents", kind="closed" * is_closed)
         elif followed.lag_s > BACKUP_LAG_WARNING_S:
             yield make_finding("backup-lagging", "documents", for_s=followed.lag_s)
         return

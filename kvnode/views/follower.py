@@ -17,6 +17,10 @@ BACKUP_COMMIT_MAX: Final = (1 << 63) - 1
 #: The lag from which ``stele doctor`` warns. The alert has the same threshold.
 BACKUP_LAG_WARNING_S: Final = 60.0
 BACKUP_ID_PATTERN: Final = "[0-9a-f]{32}"
+INSTANCE_ID_BYTES: Final = 16
+
+#: The random id of a cluster's disks (``kvnode.services.backup.gate``), or "" if it has none.
+InstanceId = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 
 
 class BackupName(msgspec.Struct, frozen=True):
@@ -45,6 +49,15 @@ class NodeMark(msgspec.Struct, frozen=True):
     followed_id: str
     #: Whether a confirmation of this mark could make another erasure ``backed_up``.
     covers_more: bool = True
+    #: None if the node is never closed: it has an earlier release, or runs its own follower.
+    instance: InstanceId | None = None
+    #: The random id of the node's process.
+    process: str = ""
+    #: Whether this process has ever had the commit number of the backup's manifest.
+    has_been_current: bool = False
+    has_closure: bool = False
+    #: The ids of all backups of which the node has a commit number.
+    backup_ids: tuple[str, ...] = ()
 
 
 class Confirmation(BackupName, frozen=True):
@@ -58,6 +71,23 @@ class Reservation(BackupName, frozen=True):
 
     mark: str
     commit: Annotated[int, Meta(ge=0, le=BACKUP_COMMIT_MAX)]
+    #: The id that the manifest will have. A node without an instance id adopts it.
+    instance: InstanceId = ""
+
+
+class Closure(BackupName, frozen=True):
+    """States that an instance of the cluster must serve no client until it has a commit number."""
+
+    instance: InstanceId
+    commit: Annotated[int, Meta(ge=0, le=BACKUP_COMMIT_MAX)]
+
+
+class GateOrder(msgspec.Struct, frozen=True):
+    """The follower's verdict on whether the cluster may serve. It ends a starting node's wait."""
+
+    closure: Closure | None = None
+    #: Whether a copy of the cluster's disks has continued the backup.
+    is_copied: bool = False
 
 
 class FollowedBackupView(msgspec.Struct, frozen=True):
@@ -78,6 +108,15 @@ class FollowedBackupView(msgspec.Struct, frozen=True):
         if self.complete_to_ms is None:
             return f"has had no complete update for {lag}"
         return f"is {lag} behind"
+
+
+class AcceptedLoss(msgspec.Struct, frozen=True):
+    """A node's response to ``stele backup --accept-loss``."""
+
+    #: Whether the node knew that it was behind its backup.
+    was_behind: bool
+    #: Whether it was waiting for the follower's first verdict.
+    was_waiting: bool
 
 
 def lacks_update(own_commit: int, commit: int, reserved: int) -> bool:

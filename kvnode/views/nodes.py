@@ -48,6 +48,9 @@ class DrainState(Enum):
 DECLARED_GONE_REASON: Final = "an operator has declared region"
 #: Why the node of ``stele serve --backup`` is not ready during its restore.
 RESTORING_REASON: Final = "restoring a backup"
+#: Why a node serves no clients (``kvnode.services.backup.gate``). The Helm chart tests for both.
+BEHIND_BACKUP_REASON: Final = "the cluster is behind its backup"
+AWAITING_FOLLOWER_REASON: Final = "waiting for the follower to compare the cluster with its backup"
 
 
 class Readiness(msgspec.Struct):

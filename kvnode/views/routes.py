@@ -202,6 +202,8 @@ UNFOLLOW = _delete("backup/follower", _followed)
 FOLLOWER_MARK = _post("backup/follower/mark", lambda: follower.NodeMark)
 FOLLOWER_RESERVE = _post("backup/follower/reserve", _followed)
 FOLLOWER_CONFIRM = _post("backup/follower/confirm", _followed)
+FOLLOWER_GATE = _post("backup/follower/gate", _followed)
+ACCEPT_LOSS = _post("backup/accept-loss", lambda: follower.AcceptedLoss)
 
 # Nodes
 REPAIR = _post("repair", _job)

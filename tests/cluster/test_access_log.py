@@ -98,7 +98,8 @@ def test_only_reports_are_unlogged_and_every_route_of_documents_is_noted():
     assert {route for route in ADMIN_ROUTES if names.search(route.path)} - NOTERS.keys() == {
         *(routes.BACKUP_INFO, routes.STORED_NAMES, routes.VERIFY_RECEIPTS, routes.ERASURE_STATUS),
         *(routes.FOLLOWED_BACKUP, routes.FOLLOW, routes.UNFOLLOW, routes.FOLLOWER_MARK),
-        *(routes.FOLLOWER_RESERVE, routes.FOLLOWER_CONFIRM),
+        *(routes.FOLLOWER_RESERVE, routes.FOLLOWER_CONFIRM, routes.FOLLOWER_GATE),
+        routes.ACCEPT_LOSS,
     }
 
 

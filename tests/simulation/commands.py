@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from greenlet import getcurrent, greenlet
+from msgspec.structs import replace
 
 from cluster.backup.nodes.client import NodeFailed
 from cluster.backup.restore import restoring
@@ -34,6 +35,7 @@ _FOLLOWER_METHODS = {
     routes.FOLLOWER_MARK: "mark",
     routes.FOLLOWER_RESERVE: "reserve",
     routes.FOLLOWER_CONFIRM: "confirm",
+    routes.FOLLOWER_GATE: "apply_gate_order",
 }
 _PAGE_SIZE = 3
 #: Every poll reaches every node, so the real interval would take most of a history's CPU time.
@@ -121,7 +123,10 @@ class SimNodes:
         reports = [report_backup_info(one.serving) for one in cluster.alive() if one.documents]
         if not reports:
             raise BackupError("no node responds")
-        self.cluster_info = with_common_time(reports[0], reports)
+        self.cluster_info = replace(
+            with_common_time(reports[0], reports),
+            awaits_follower=any(report.awaits_follower for report in reports),
+        )
 
     def available_nodes(self):
         return [machine.name for machine in self._cluster.alive()]

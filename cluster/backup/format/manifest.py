@@ -22,6 +22,7 @@ from cluster.backup.storage.backends import BackupError as BackupError  # noqa: 
 from kvnode.state.registry_kinds import validate_entry
 from kvnode.topology.settings import COPIES_MAX, PARTITIONS_MAX
 from kvnode.views.backup import AccessEntry, BackupClusterInfo, ClusterConfiguration
+from kvnode.views.follower import InstanceId
 from kvnode.views.formatting import format_list
 from kvnode.views.former_disks import encode_former_disk
 
@@ -131,6 +132,12 @@ class FollowState(msgspec.Struct, frozen=True):
     writer: str = ""
     #: When that writer replaced another one; 0 if it has not, or an older release has written.
     taken_over_ms: _Time = 0
+    #: The instance id of the cluster that wrote that update (``cluster.backup.writer.closing``).
+    instance: InstanceId = ""
+    #: The highest reserved number that a majority of each region of that instance has stored.
+    replicated: _Commit = 0
+    #: The other backups that the cluster has followed; None if an older release has written.
+    earlier_ids: tuple[str, ...] | None = None
 
 
 class Manifest(msgspec.Struct, frozen=True):

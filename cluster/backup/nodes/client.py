@@ -89,6 +89,7 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             token_and_quota_entries=access,
             configuration=common_configuration(reports),
             knows_a_backup=any(info.knows_a_backup for info in reports),
+            awaits_follower=any(info.awaits_follower for info in reports),
             last_backup_s=max(backup_times, default=None),
             knows_an_encrypted_backup=any(info.knows_an_encrypted_backup for info in reports),
             cluster_format=max(info.cluster_format for info in reports),

@@ -5,7 +5,8 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from math import inf
 from typing import TypeVar
 
@@ -18,6 +19,7 @@ from kvnode.views.follower import (
     BackupName,
     Confirmation,
     FollowedBackupView,
+    GateOrder,
     MarkRequest,
     NodeMark,
     Reservation,
@@ -59,6 +61,18 @@ class MarkedNodes:
         return max(mark.commit for mark in self._marks.values())
 
     @property
+    def marks(self) -> Collection[NodeMark]:
+        return self._marks.values()
+
+    @property
+    def instance(self) -> str | None:
+        """The cluster's instance id, or "" if it has none. None if some node cannot be closed."""
+        if any(mark.instance is None for mark in self.marks):
+            return None
+        known = [(mark.commit, mark.instance) for mark in self.marks if mark.instance]
+        return max(known)[1] if known else ""
+
+    @property
     def covers_more(self) -> bool:
         """Whether a confirmation could make another erasure ``backed_up``."""
         return any(mark.covers_more for mark in self._marks.values())
@@ -66,6 +80,10 @@ class MarkedNodes:
     @property
     def followed_ids(self) -> set[str]:
         return {mark.followed_id for mark in self._marks.values()} - {""}
+
+    @property
+    def backup_ids(self) -> set[str]:
+        return {name for mark in self.marks for name in mark.backup_ids}
 
     @property
     def unread(self) -> dict[str, str]:
@@ -114,18 +132,21 @@ class MarkedNodes:
         if self.backup_id not in self.followed_ids:
             await self._call(self._marks, lambda _: routes.FOLLOW(body=BackupName(self.backup_id)))
 
-    async def reserve(self, commit: int) -> None:
-        """Store a commit number on the nodes."""
+    async def reserve(self, commit: int, instance: str) -> bool:
+        """Store a commit number on the nodes. Returns whether a majority of each region has it."""
 
         def request(node: str) -> Request[FollowedBackupView]:
             mark = self._marks[node].mark
-            return routes.FOLLOWER_RESERVE(body=Reservation(self.backup_id, mark, commit))
+            return routes.FOLLOWER_RESERVE(body=Reservation(self.backup_id, mark, commit, instance))
 
         # Only a node that had the cluster's number shows that the disks have survived the update.
         current = [node for node, mark in self._marks.items() if mark.commit == self.commit]
-        await self._call(current, request)
+        stored = await self._call(current, request)
         others = [node for node in self._marks if node not in current]
-        await self._try_each(others, lambda node: self.client.call(node, request(node)))
+        stored |= await self._try_each(others, lambda node: self.client.call(node, request(node)))
+        members = self.client.cluster_info.members
+        counts = Counter(members[node] for node in stored)
+        return all(2 * counts[region] > size for region, size in Counter(members.values()).items())
 
     async def confirm(self) -> None:
         """Report that the backup has everything that the cluster had at the marks."""
@@ -176,6 +197,19 @@ class MarkedNodes:
         return BackupError(
             f"the backup is not updated ({describe_unread(self.unread)}). Check `stele status`."
         )
+
+
+async def send_gate_order(client: BackupClient, order: GateOrder) -> None:
+    """Send a verdict on whether the cluster may serve, unless it would change nothing."""
+
+    async def send(node: str) -> None:
+        # A node that misses the verdict gets it from its peers, or with the next update.
+        with suppress(NodeFailed):
+            await client.call(node, routes.FOLLOWER_GATE(body=order))
+
+    if order != GateOrder() or client.cluster_info.awaits_follower:
+        nodes = (node for node in available_members(client) if node not in client.errors_by_node)
+        await asyncio.gather(*map(send, nodes))
 
 
 def describe_unread(reasons: Mapping[str, str]) -> str:

@@ -20,6 +20,7 @@ forgetting.py     a run after an erasure
 running.py        a run's connections, clock and progress bar
 
 following.py      a follower, which keeps a backup seconds behind
+closing.py        closes a cluster that lacks the backup's deletes or revocations
 suspicion.py      when it searches its backup for damage
 follow_loop.py    divides its time among updates, clean-ups and pauses
 follow_process.py its key file, connections and signals

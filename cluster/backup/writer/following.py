@@ -8,6 +8,7 @@ Rules
 -----
 1. An update first gets a mark from each member, and checks that the backup belongs to this state of
    this cluster (``cluster.backup.writer.lineage``). Until that has succeeded, nothing is written.
+   A cluster that is behind may be closed to clients (``cluster.backup.writer.closing``).
 2. It skips each partition whose replicas all have the root digest of the backup's records, and no
    hints. If nothing has changed, it takes no lock and writes nothing. But it waits for any other
    writer, which may be about to commit a document that the cluster has dropped since.
@@ -47,6 +48,7 @@ from cluster.backup.nodes.marks import MarkedNodes, describe_unread
 from cluster.backup.storage.backends import BackupDamaged, BackupError, LockTimeout, Storage
 from cluster.backup.writer import lineage
 from cluster.backup.writer.cleaning import Cleaner, CleanUpResult
+from cluster.backup.writer.closing import Closer, releasing_if_unreadable
 from cluster.backup.writer.comparing import Baseline
 from cluster.backup.writer.healing import Healer, NotHealed, find_damaged_files
 from cluster.backup.writer.lineage import FollowingRefused as FollowingRefused  # noqa: PLC0414
@@ -64,7 +66,7 @@ from cluster.backup.writer.updating import NewLayer, partitions_per_group, with_
 from cluster.backup.writer.verdict import Facts, Verdict
 from cluster.backup.writer.working_index import KnownPartition
 from kvnode.views.backup import MERKLE_TREES_PER_REQUEST_MAX, BackupClusterInfo, name_of_location
-from kvnode.views.follower import MarkRequest
+from kvnode.views.follower import INSTANCE_ID_BYTES, MarkRequest
 from kvnode.views.formatting import format_count
 
 #: A follower that stands by takes over after this long without a sign of the other one.
@@ -151,6 +153,7 @@ class Follower:
         self._may_clean, self._may_retry_clean_up_at_s = False, -inf
         self._clean_up_started_s = 0.0
         self._failed_read_count = 0
+        self._closer = Closer()
         self.suspicion = Suspicion()
         #: The first update after this time starts a clean-up.
         self.clean_up_due_ms = 0
@@ -170,7 +173,8 @@ class Follower:
     async def update(self, client: BackupClient) -> Update:
         """Add the cluster's changes to the backup, and report that to the nodes."""
         try:
-            await self._heal_if_due(client)
+            async with releasing_if_unreadable(client):
+                await self._heal_if_due(client)
             if update := await self._confirm_if_idle(client):
                 return update
             with suppress(TargetChanged):
@@ -213,8 +217,9 @@ class Follower:
 
     async def _try_update(self, client: BackupClient) -> Update:
         self._may_clean = False
-        storage = self._storage = self._storage or self._open_storage()
-        found = self._read_and_check_manifest(storage, client.cluster_info)
+        async with releasing_if_unreadable(client):
+            storage = self._storage = self._storage or self._open_storage()
+            found = self._read_and_check_manifest(storage, client.cluster_info)
         state = found.following if found else None
         state = state or FollowState(self._random_bytes(_BACKUP_ID_BYTES).hex())
         nodes = MarkedNodes(client, state.id)
@@ -222,6 +227,7 @@ class Follower:
         if found and self._is_outdated(found, nodes):
             await nodes.mark(replace(position, is_outdated=True))
         await self._register_with_emptied_cluster(state, nodes)
+        await self._closer.review(storage, found, nodes)
         try:
             self._check_lineage(storage, found, state, nodes)
             if await self._should_stand_by(state, nodes):
@@ -382,6 +388,11 @@ class Follower:
             return False
         if not session.has_committed or nodes.commit != state.commit:
             return True
+        if nodes.instance is not None and (
+            nodes.instance != state.instance or state.replicated != state.reserved
+        ):
+            # Until the manifest has both, a rollback would not close the cluster.
+            return True
         last = session.target.manifest.layers[-1]
         was_complete = last.is_complete and last.complete_before_loss_ms is None
         # The time in an idle backup's manifest advances with each clean-up.
@@ -401,14 +412,27 @@ class Follower:
         stride = int.from_bytes(self._random_bytes(lineage.STRIDE_BYTES))
         new_state = lineage.next_state(state, nodes.commit, stride)
         new_state = lineage.signed(new_state, self._writer, self._now_ms())
-        await nodes.reserve(new_state.reserved)
+        earlier_ids = nodes.backup_ids.union(state.earlier_ids or ()) - {state.id}
+        new_state = replace(new_state, earlier_ids=tuple(sorted(earlier_ids)))
+        new_state = await self._reserve(new_state, nodes)
         self._own_states = [state, new_state]
         # Should a later step fail, the remembered roots would be those of an earlier manifest.
         known, session.known = session.known, {}
         target.commit(replace(manifest, following=new_state))
         session.has_committed, self._may_clean, self._may_take_over = True, True, False
-        await nodes.reserve(new_state.commit)
+        await nodes.reserve(new_state.commit, new_state.instance)
         session.known = known
+
+    async def _reserve(self, state: FollowState, nodes: MarkedNodes) -> FollowState:
+        """Store the reserved number, and return the state with its evidence for a closure."""
+        instance = nodes.instance
+        if instance == "":
+            instance = self._random_bytes(INSTANCE_ID_BYTES).hex()
+        instance = instance or ""
+        replicated = state.replicated if instance == state.instance else 0
+        if await nodes.reserve(state.reserved, instance):
+            replicated = state.reserved
+        return replace(state, instance=instance, replicated=replicated)
 
     # Healing
 

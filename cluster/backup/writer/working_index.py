@@ -90,6 +90,8 @@ class Outdated(NamedTuple):
     is_deleted_in_backup: bool
     #: When the nodes' document was created.
     created_at_ms: int
+    #: Whether the nodes still serve that document.
+    is_live: bool
 
 
 class WorkingIndex:
@@ -393,7 +395,8 @@ class WorkingIndex:
         is_same_generation = backed_up is None or backed_up.generation == line.generation
         # The backup gets the tombstone of an expired document before the nodes write it (rule 3).
         if not (is_deleted and has_ended and is_same_generation):
-            self.outdated[document_id] = Outdated(is_deleted, line.created_at_ms)
+            is_live = line.deleted_at_ms is None and not has_ended
+            self.outdated[document_id] = Outdated(is_deleted, line.created_at_ms, is_live)
 
     def _may_have_expired(self, line: BackupLine) -> bool:
         return 0 < line.expires_at_ms <= self._info.latest_possible_now_ms

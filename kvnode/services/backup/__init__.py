@@ -3,6 +3,7 @@
     lines.py      converts between records and the lines of a backup
     reading.py    serves ``stele backup``, one limited page at a time
     followed.py   records how far ``stele backup --follow`` has got
+    gate.py       keeps clients out of a cluster that is behind that backup
     order_gate.py keeps erased content out of the followed backup
     restoring.py  stores the documents of a backup and forwards them to all replicas
 

@@ -31,13 +31,16 @@ from msgspec.structs import replace
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.rpc.erasure_messages import BackupCoverage
 from kvnode.services.access import AccessRegistrySync
+from kvnode.services.backup.gate import ClientGate
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.state.registry import ClusterRegistry
 from kvnode.views.follower import (
     BACKUP_LAG_WARNING_S,
+    AcceptedLoss,
     BackupName,
     Confirmation,
     FollowedBackupView,
+    GateOrder,
     MarkRequest,
     NodeMark,
     Reservation,
@@ -73,13 +76,16 @@ class FollowedBackup(ServiceBase):
         context: ServiceContext,
         registry: ClusterRegistry,
         sync: AccessRegistrySync,
+        gate: ClientGate,
         *,
         expects_follower: bool,
         on_outdated: Callable[[], None],
     ) -> None:
         super().__init__(context)
         self._registry = registry
-        self._sync = sync
+        self._sync, self._gate = sync, gate
+        #: The backup whose newest commit number this process has had, if any.
+        self._was_current_with = ""
         self._confirmed: _Mark | None = None
         #: Whether this process runs a follower.
         self.expects_follower = expects_follower
@@ -116,8 +122,13 @@ class FollowedBackup(ServiceBase):
 
     async def mark(self, request: MarkRequest) -> NodeMark:
         """Return this node's state at the start of an update."""
+        commit = self._registry.backup_commits.get(request.backup_id, 0)
         if request.commit and self.backup_id in ("", request.backup_id):
             self._position = request
+            if not lacks_update(commit, request.commit, request.reserved):
+                self._was_current_with = request.backup_id
+                # The followers of earlier releases send no verdict.
+                self._gate.stop_waiting()
         if request.is_outdated:
             self.on_outdated()
         mark = _Mark(
@@ -127,10 +138,20 @@ class FollowedBackup(ServiceBase):
             self._replica.erasure_orders.drop_count,
             self._membership(),
         )
-        commit = self._registry.backup_commits.get(request.backup_id, 0)
         last = self._last_confirmed()
         covers_more = last is None or mark != replace(last, issued_at_s=mark.issued_at_s)
-        return NodeMark(msgspec.msgpack.encode(mark).hex(), commit, self.backup_id, covers_more)
+        return NodeMark(
+            msgspec.msgpack.encode(mark).hex(),
+            commit,
+            self.backup_id,
+            covers_more,
+            # The node of `stele serve --backup` restores itself instead.
+            instance=None if self.expects_follower else self._registry.instance_id,
+            process=mark.process.hex(),
+            has_been_current=self._was_current_with == request.backup_id,
+            has_closure=self._gate.has_closure,
+            backup_ids=tuple(self._registry.backup_commits),
+        )
 
     async def reserve(self, request: Reservation) -> FollowedBackupView:
         """Store a commit number (rule 2). Raises AdminRequestRefused or MalformedAdminRequest."""
@@ -138,8 +159,31 @@ class FollowedBackup(ServiceBase):
         self._require_disk_space()
         entry = encode_backup_commit(request.backup_id, request.commit)
         self._registry.merge([entry], self._sync.now_s)
+        if request.instance and not self._registry.instance_id:
+            self._sync.adopt_instance_id(request.instance)
+        self._was_current_with = request.backup_id
         await self._disk.wait_until_durable()
         return self.report()
+
+    async def apply_gate_order(self, order: GateOrder) -> FollowedBackupView:
+        """Apply the follower's verdict on whether the cluster may serve clients."""
+        if order.closure is not None:
+            self._gate.close(order.closure)
+        elif order.is_copied:
+            self._gate.keep_present_state("a copy of the cluster's disks has continued the backup")
+        self._gate.stop_waiting()
+        await self._wait_until_durable_unless_full()
+        return self.report()
+
+    async def accept_loss(self) -> AcceptedLoss:
+        """Serve clients with the present state, whatever the backup has."""
+        gate = self._gate
+        accepted = AcceptedLoss(gate.has_closure or self.report().is_ahead, gate.is_waiting)
+        if accepted.was_behind:
+            gate.keep_present_state("an operator has accepted the loss")
+        gate.stop_waiting()
+        await self._wait_until_durable_unless_full()
+        return accepted
 
     async def confirm(self, request: Confirmation) -> FollowedBackupView:
         """Record a complete update. Raises AdminRequestRefused or MalformedAdminRequest."""
@@ -199,8 +243,16 @@ class FollowedBackup(ServiceBase):
     async def _set_followed(self, backup_id: str) -> None:
         self._require_disk_space()
         self._confirmed = None
+        closure = self._registry.backup_closure
+        if closure and self._gate.has_closure and backup_id not in ("", closure.backup_id):
+            self._gate.keep_present_state("an operator has chosen another backup")
         self._sync.set_followed_backup(backup_id)
         await self._disk.wait_until_durable()
+
+    async def _wait_until_durable_unless_full(self) -> None:
+        """A full disk must not keep a node from closing or opening. It stores the change later."""
+        if not self._disk.out_of_space:
+            await self._disk.wait_until_durable()
 
     def _last_confirmed(self) -> _Mark | None:
         mark = self._confirmed

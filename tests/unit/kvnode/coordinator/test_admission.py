@@ -11,7 +11,10 @@ from kvnode.coordinator import admission
 from kvnode.errors import ClockWrong, DiskLow, NotActiveMember, StoreError, Unavailable
 from kvnode.model.attributes import Home
 from kvnode.model.record import Record, Tombstone
+from kvnode.model.subject_lookup import SubjectQuery
+from kvnode.model.subjects import SUBJECT_HASH_BYTES
 from kvnode.runtime.work import await_callback_result
+from kvnode.store import WriteOptions
 from tests.support.coordinators import A1, DEADLINE_S, LIVE, Region
 from tests.support.owners import Fate, virtually
 from tests.support.tables import table_in
@@ -19,6 +22,8 @@ from tests.support.tables import table_in
 TABLE = table_in(admission.__doc__)
 KINDS = [*TABLE["its disk is low"]]
 ERASED = Record(tombstone=Tombstone(7, 10**12, erased=True))
+_SUBJECT_QUERY = SubjectQuery("", bytes(SUBJECT_HASH_BYTES), None, 1)
+_STRICT = WriteOptions(2, sloppy=False)
 
 
 class Condition(NamedTuple):
@@ -46,6 +51,9 @@ CONDITIONS = {
     "its disk is full": Condition("context.replica.disk.out_of_space", True, DiskLow, "is full"),
     "its region is returning": Condition(
         f"{_REGIONS}.is_own_region_returning", True, Unavailable, "serves no clients"
+    ),
+    "its backup may be ahead": Condition(
+        "context.replica.states.closed_reason", lambda: "behind", Unavailable, "clients (behind)"
     ),
     "its region is gone": Condition(
         f"{_REGIONS}.state_counters", {"a": 1}, Unavailable, "declared region a gone"
@@ -93,6 +101,10 @@ async def _error_of(region, kind):
             partial(coordinator.take, region.id, ERASED, deadline_s)
         ),
         "SECRET_STATUS": lambda: coordinator.secret_status(region.id, Home("a", 0), deadline_s),
+        "SUBJECT": lambda: coordinator.find_subject(_SUBJECT_QUERY, deadline_s),
+        "ERASE": lambda: await_callback_result(
+            partial(coordinator.erase_for_operator, region.id, ERASED, _STRICT, deadline_s)
+        ),
     }
     try:
         result = await requests[kind]()
@@ -109,11 +121,11 @@ async def test_coordinator_rejects_a_request_as_the_table_specifies(name, kind):
     region, row = Region(A1), TABLE[name]
     await region.hold(LIVE, LIVE, LIVE)
     needs_votes = kind in ("TAKE", "SECRET_STATUS")
-    if needs_votes:
-        # These peers have no handlers for votes.
+    if needs_votes or kind == "SUBJECT":
+        # These peers have no handlers for votes or listings.
         region.wire.fates = dict.fromkeys(region.nodes, Fate.GONE)
     CONDITIONS[name].start(region.coordinator)
-    error, is_write = await _error_of(region, kind), kind in ("CREATE", "DELETE", "TAKE")
+    error, is_write = await _error_of(region, kind), kind in ("CREATE", "DELETE", "TAKE", "ERASE")
     if row[kind] == "x" or (is_write and row["WRITE"] == "x"):
         assert CONDITIONS[name].explains(error), error
         assert (error.outcome, region.wire.sent) == ("not_applied", [])

@@ -1,0 +1,382 @@
+"""Directed tests of a cluster that is closed because it is behind its backup, or must not be."""
+
+import asyncio
+import os
+import shutil
+from contextlib import suppress
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.backup.format.manifest import read_manifest, write_manifest
+from cluster.backup.nodes.marks import MarkedNodes
+from cluster.backup.storage.backends import BackupError, DirectoryStorage
+from cluster.backup.writer import closing
+from kvnode.admin import health
+from kvnode.errors import Unavailable
+from kvnode.model.erasure_order import ERASURE_ID_BYTES
+from kvnode.model.subjects import SUBJECT_HASH_BYTES
+from kvnode.rpc import transport
+from kvnode.rpc.handshake import FEATURES, GATE_FEATURE
+from kvnode.state.registry_kinds import REVOCATION
+from kvnode.store import ReadOptions
+from kvnode.views.follower import GateOrder, MarkRequest
+from kvnode.views.nodes import AWAITING_FOLLOWER_REASON, BEHIND_BACKUP_REASON
+from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.commands import SimNodes, run_on
+from tests.simulation.run import simulated
+from tests.simulation.support.backed_up_keys import SETTINGS, Key
+from tests.simulation.support.backups import copy_disks, replace_disks
+from tests.simulation.support.followers import Rig, record
+
+OPEN, CLOSED, WAITING = {""}, {BEHIND_BACKUP_REASON}, {AWAITING_FOLLOWER_REASON}
+TWO_REGIONS = settings_of(partitions=1, regions="ab")
+WAIT_S = 60.0
+
+
+@pytest.fixture(autouse=True)
+def _fast_disk(monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+def reasons(cluster):
+    return {machine.serving.client_gate.closed_reason() for machine in cluster.alive()}
+
+
+async def review(rig):
+    """Run an update, which may be refused, and return why the nodes reject clients."""
+    await asyncio.sleep(3.0)
+    with suppress(BackupError, OSError):
+        await rig.try_update()
+    await asyncio.sleep(0.5)
+    return reasons(rig.cluster)
+
+
+async def followed(cluster, path):
+    """Return a follower, a key that it has saved, and copies of all disks."""
+    await asyncio.sleep(10.0)
+    key, rig = Key(cluster), Rig(cluster, path / "backup")
+    await key.create()
+    await rig.update()
+    return rig, key, copy_disks(cluster)
+
+
+async def deleted_since_copy(cluster, path):
+    rig, key, disks = await followed(cluster, path)
+    await key.delete(erased=True)
+    await rig.update()
+    return rig, key, disks
+
+
+async def closed(cluster, path):
+    rig, key, disks = await deleted_since_copy(cluster, path)
+    await replace_disks(cluster, disks)
+    assert await review(rig) == CLOSED
+    return rig, key, disks
+
+
+async def restart_all(cluster):
+    cluster.kill(*cluster.nodes)
+    await cluster.restart(*cluster.nodes)
+
+
+async def on_node(cluster, name, call):
+    machine = cluster.nodes[name]
+    return await run_on(machine, lambda: call(machine.serving))
+
+
+async def revoke(cluster, at_s):
+    await record(cluster, (REVOCATION.key("shop"), REVOCATION.row.pack(at_s)))
+
+
+def rewrite_state(rig, **changes):
+    manifest = read_manifest(rig.path)
+    write_manifest(rig.path, replace(manifest, following=replace(manifest.following, **changes)))
+
+
+# What closes a cluster
+
+
+@simulated(SETTINGS)
+async def test_rollback_closes_the_cluster_through_restarts_until_a_restore(cluster, tmp_path):
+    rig, key, disks = await deleted_since_copy(cluster, tmp_path)
+    # The second round returns to disks from before the first restore.
+    for _ in range(2):
+        await replace_disks(cluster, disks)
+        assert await review(rig) == CLOSED
+        await restart_all(cluster)
+        assert reasons(cluster) == CLOSED
+        await asyncio.sleep(3.0)
+        await rig.restore()
+        await asyncio.sleep(0.5)
+        assert reasons(cluster) == OPEN
+        assert all(machine.stored(key.id).create is None for machine in cluster.alive())
+        await rig.update()
+
+
+@simulated(SETTINGS)
+async def test_closed_node_serves_no_client_on_any_path(cluster, tmp_path):
+    _, key, _ = await closed(cluster, tmp_path)
+    for machine in cluster.alive():
+        assert not machine.serving.coordinator.can_read_locally(0)
+        assert not health.can_serve_degraded(health.run_readiness_checks(machine.serving))
+    for machine in (cluster.nodes["a1"], cluster.machines[DOCS]):
+        deadline_s, eraser = machine.clock.monotonic_s() + 5, machine.subject_eraser
+        for request in (
+            lambda: machine.store.read(key.id, ReadOptions(1, sloppy=False), deadline_s),  # noqa: B023
+            lambda: eraser.erase_subject("", bytes(SUBJECT_HASH_BYTES), deadline_s),  # noqa: B023
+            lambda: eraser.subject_erasure("", bytes(ERASURE_ID_BYTES), deadline_s),  # noqa: B023
+        ):
+            with pytest.raises(Unavailable, match=BEHIND_BACKUP_REASON):
+                await run_on(machine, request)
+
+
+@simulated(SETTINGS)
+async def test_deleted_document_of_a_reused_key_closes_the_cluster(cluster, tmp_path):
+    rig, key, disks = await followed(cluster, tmp_path)
+    await key.delete()
+    await key.create()
+    await rig.update()
+    await replace_disks(cluster, disks)
+    assert await review(rig) == CLOSED
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+@simulated(SETTINGS)
+async def test_lost_revocation_closes_the_cluster(cluster, tmp_path, is_emptied):
+    rig, key, disks = await followed(cluster, tmp_path)
+    await revoke(cluster, key.now_ms // 1000)
+    await rig.update()
+    empty = {name: machine.empty for name, machine in cluster.nodes.items()}
+    await replace_disks(cluster, empty if is_emptied else disks)
+    assert await review(rig) == CLOSED
+
+
+@simulated(TWO_REGIONS)
+async def test_only_a_rollback_of_all_regions_closes_them(cluster, tmp_path):
+    rig, _, disks = await deleted_since_copy(cluster, tmp_path)
+    await replace_disks(cluster, {name: disks[name] for name in cluster.region("a")})
+    assert await review(rig) == OPEN
+    await replace_disks(cluster, disks)
+    assert await review(rig) == CLOSED
+
+
+# What opens it
+
+
+@simulated(SETTINGS)
+async def test_accepted_loss_opens_the_cluster_for_good(cluster, tmp_path):
+    rig, _, _ = await closed(cluster, tmp_path)
+    assert (
+        await on_node(cluster, "a2", lambda node: node.followed_backup.accept_loss())
+    ).was_behind
+    assert await review(rig) == OPEN
+    await restart_all(cluster)
+    assert await review(Rig(cluster, rig.path)) == OPEN
+
+
+@simulated(SETTINGS)
+async def test_verdict_from_before_an_accepted_loss_closes_nothing(cluster, tmp_path):
+    await closed(cluster, tmp_path)
+    late = GateOrder(cluster.nodes["a1"].serving.access.backup_closure)
+    await on_node(cluster, "a2", lambda node: node.followed_backup.accept_loss())
+    await on_node(cluster, "a1", lambda node: node.followed_backup.apply_gate_order(late))
+    await asyncio.sleep(1.0)
+    assert reasons(cluster) == OPEN
+
+
+@simulated(SETTINGS)
+async def test_following_a_new_location_opens_the_cluster_but_unfollowing_does_not(
+    cluster, tmp_path
+):
+    await closed(cluster, tmp_path)
+    await on_node(cluster, "a1", lambda node: node.followed_backup.unfollow())
+    assert reasons(cluster) == CLOSED
+    assert await review(Rig(cluster, tmp_path / "new", take_over=True)) == OPEN
+
+
+@simulated(SETTINGS)
+async def test_setting_turns_the_rule_off(cluster, tmp_path):
+    async def turn_off(node):
+        node.access_sync.override_settings({"lifecycle.close_when_behind_backup": b"false"})
+
+    rig, _, _ = await closed(cluster, tmp_path)
+    await on_node(cluster, "a1", turn_off)
+    assert await review(rig) == OPEN
+
+
+# What must never close it
+
+
+@simulated(SETTINGS)
+async def test_lost_creates_close_nothing(cluster, tmp_path):
+    rig, key, _ = await followed(cluster, tmp_path)
+    # The disks have this delete, although they lack the commit number of its update.
+    await key.delete()
+    disks = copy_disks(cluster)
+    await rig.update()
+    await key.create()
+    await Key(cluster, "other").create()
+    await rig.update()
+    await replace_disks(cluster, disks)
+    assert await review(rig) == OPEN
+    with patch.object(closing, "BackupComparison", None):
+        assert await review(rig) == OPEN
+
+
+@simulated(SETTINGS)
+async def test_replaced_replica_with_the_only_copy_of_a_delete_closes_nothing(cluster, tmp_path):
+    rig, key, _ = await followed(cluster, tmp_path)
+    await cluster.lose("a2", "a3")
+    await key.delete(nodes=["a1"])
+    assert (await rig.try_update()).record_count
+    cluster.wipe("a1")
+    await cluster.restart(*cluster.nodes)
+    await asyncio.sleep(20.0)
+    await rig.check_refuses("is ahead of the cluster")
+    assert await review(rig) == OPEN
+
+
+@simulated(SETTINGS)
+async def test_node_that_is_down_closes_nothing(cluster, tmp_path):
+    rig, key, disks = await followed(cluster, tmp_path)
+    await revoke(cluster, key.now_ms // 1000)
+    await rig.update()
+    cluster.kill(*cluster.nodes)
+    for name in ("a1", "a2"):
+        cluster.replace_disk(name, disks[name])
+    await cluster.restart("a1", "a2")
+    assert await review(rig) == OPEN
+
+
+@simulated(SETTINGS)
+async def test_backup_that_a_restored_cluster_has_continued_closes_nothing(cluster, tmp_path):
+    rig, key, disks = await followed(cluster, tmp_path)
+    await replace_disks(cluster, {name: machine.empty for name, machine in cluster.nodes.items()})
+    await rig.restore()
+    await key.delete()
+    await review(rig)
+    await replace_disks(cluster, disks)
+    await rig.check_refuses("is ahead of the cluster")
+    assert await review(rig) == OPEN
+
+
+@pytest.mark.parametrize("has_other_addresses", [False, True])
+@simulated(SETTINGS)
+async def test_backup_that_a_copy_of_the_disks_has_continued_closes_nothing(
+    cluster, tmp_path, has_other_addresses
+):
+    rig, key, disks = await followed(cluster, tmp_path)
+    state = read_manifest(rig.path).following
+    await key.delete()
+    await rig.update()
+    await replace_disks(cluster, disks)
+    if has_other_addresses:
+        manifest = read_manifest(rig.path)
+        moved = [replace(node, host=f"test-{node.host}") for node in manifest.configuration.members]
+        saved = replace(manifest.configuration, members=moved)
+        write_manifest(rig.path, replace(manifest, configuration=saved))
+    else:
+        # These processes have seen the backup before the copy wrote to it.
+        await asyncio.sleep(3.0)
+        position = MarkRequest(state.id, state.commit, state.reserved)
+        await MarkedNodes(SimNodes(cluster), state.id).mark(position)
+    assert await review(rig) == OPEN
+    await restart_all(cluster)
+    assert await review(rig) == OPEN
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+@simulated(SETTINGS)
+async def test_cluster_that_was_behind_before_its_upgrade_keeps_serving(
+    cluster, tmp_path, is_emptied
+):
+    rig, _, disks = await deleted_since_copy(cluster, tmp_path)
+    rewrite_state(rig, instance="")
+    empty = {name: machine.empty for name, machine in cluster.nodes.items()}
+    await replace_disks(cluster, empty if is_emptied else disks)
+    assert await review(rig) == OPEN
+    assert all(machine.serving.followed_backup.report().is_ahead for machine in cluster.alive())
+
+
+@simulated(SETTINGS)
+async def test_node_that_runs_its_own_follower_is_not_closed(cluster, tmp_path):
+    rig, _, disks = await deleted_since_copy(cluster, tmp_path)
+    await replace_disks(cluster, disks)
+    cluster.nodes["a1"].serving.followed_backup.expects_follower = True
+    assert await review(rig) == OPEN
+
+
+# The wait of a starting node
+
+
+def wait_at_next_start(cluster):
+    for machine in cluster.nodes.values():
+        machine.startup_wait_s = WAIT_S
+
+
+@simulated(SETTINGS)
+async def test_restarted_cluster_waits_for_the_verdict_and_never_opens_if_behind(cluster, tmp_path):
+    rig, _, disks = await deleted_since_copy(cluster, tmp_path)
+    wait_at_next_start(cluster)
+    await restart_all(cluster)
+    await asyncio.sleep(WAIT_S / 2)
+    assert reasons(cluster) == WAITING
+    assert await review(rig) == OPEN
+
+    await replace_disks(cluster, disks)
+    await cluster.lose("a3")
+    assert await review(rig) == WAITING
+    await cluster.restart("a3")
+    assert await review(rig) == CLOSED
+    await rig.restore()
+    await asyncio.sleep(0.5)
+    assert reasons(cluster) == OPEN
+
+
+@pytest.mark.parametrize("has_gate", [True, False])
+@simulated(SETTINGS)
+async def test_rolling_restart_needs_no_follower(cluster, monkeypatch, has_gate):
+    if not has_gate:
+        monkeypatch.setattr(transport, "FEATURES", [*{*FEATURES} - {GATE_FEATURE}])
+        await restart_all(cluster)
+    wait_at_next_start(cluster)
+    for name in cluster.nodes:
+        cluster.kill(name)
+        await cluster.restart(name)
+        await asyncio.sleep(0.3)
+        assert reasons(cluster) == OPEN
+
+
+@pytest.mark.parametrize("fault", ["unreachable", "empty", "manifest", "index"])
+@simulated(SETTINGS)
+async def test_target_that_cannot_be_read_ends_the_wait(cluster, tmp_path, monkeypatch, fault):
+    def time_out(*_):
+        raise TimeoutError
+
+    rig, _, disks = await deleted_since_copy(cluster, tmp_path)
+    wait_at_next_start(cluster)
+    await replace_disks(cluster, disks)
+    if fault == "unreachable":
+        monkeypatch.setattr(DirectoryStorage, "open", time_out)
+    elif fault == "empty":
+        shutil.rmtree(rig.path)
+    else:
+        for path in rig.path.rglob(f"*{fault}*"):
+            path.write_bytes(b"damaged")
+    assert await review(Rig(cluster, rig.path)) == OPEN
+
+
+@simulated(SETTINGS)
+async def test_wait_ends_at_its_deadline_or_on_an_operators_word(cluster):
+    wait_at_next_start(cluster)
+    await restart_all(cluster)
+    await asyncio.sleep(WAIT_S + 1)
+    assert reasons(cluster) == OPEN
+    await restart_all(cluster)
+    assert (
+        await on_node(cluster, "a1", lambda node: node.followed_backup.accept_loss())
+    ).was_waiting
+    await asyncio.sleep(1.0)
+    assert reasons(cluster) == OPEN

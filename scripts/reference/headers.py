@@ -4,14 +4,14 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from docservice.http.endpoints import openapi_json
+from docservice.http.endpoints import OPEN_ENDPOINTS, openapi_json
 from scripts.reference.markdown import paragraph, table
 
 _METHODS: Final = ("get", "head", "post", "put", "delete")
 _INTRODUCTION: Final = """
 The headers and query parameters of the [HTTP API](http.md). Each node also serves them at `/docs`
 and `/openapi.json`. A secure cluster requires `Authorization: Bearer TOKEN`, or the token as a
-Basic password ([tokens](../one-host.md#tokens)).
+Basic password ([tokens](../credentials.md#tokens)). "All" paths are all but `/probe`.
 """
 
 
@@ -38,18 +38,20 @@ def blocks() -> list[str]:
             for field in map(resolve_reference, fields):
                 key = field["name"], field.get("description", "")
                 uses.setdefault(field["in"], {}).setdefault(key, []).append(path)
+    # A field that only the probe lacks would otherwise need a list of all the other paths.
+    paths = [path for path in description["paths"] if path not in OPEN_ENDPOINTS]
     return [
         "# Header reference",
         paragraph(_INTRODUCTION),
-        *("## Request headers", _table(uses["header"], description["paths"])),
-        *("## Response headers", _table(uses["response"], description["paths"])),
-        *("## Query parameters", _table(uses["query"], description["paths"])),
+        *("## Request headers", _table(uses["header"], paths)),
+        *("## Response headers", _table(uses["response"], paths)),
+        *("## Query parameters", _table(uses["query"], paths)),
     ]
 
 
 def _table(uses: Mapping[tuple[str, str], list[str]], all_paths: Iterable[str]) -> str:
     def format_paths(paths: list[str]) -> str:
-        is_everywhere = set(paths) == set(all_paths)
+        is_everywhere = set(paths) >= set(all_paths)
         return "all" if is_everywhere else ", ".join(f"`{path}`" for path in dict.fromkeys(paths))
 
     rows = [(f"`{name}`", meaning, format_paths(paths)) for (name, meaning), paths in uses.items()]

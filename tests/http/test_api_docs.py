@@ -70,7 +70,7 @@ def test_every_openapi_reference_resolves():
 def test_openapi_operations_have_unique_ids_and_error_responses():
     """Operation ids become function names in generated clients."""
     names = [operation["operationId"] for _, _, operation in operations()]
-    assert len(set(names)) == len(names) == 23
+    assert len(set(names)) == len(names) == 24
     assert {path for _, path, _ in operations()} == {
         DOCUMENTS_ROUTE,
         DOCUMENT_BY_ID_ROUTE,
@@ -82,6 +82,7 @@ def test_openapi_operations_have_unique_ids_and_error_responses():
         ERASURE_ROUTE,
         "/subjects/documents",
         "/keys/hash",
+        "/probe",
         *("/secrets", "/secrets/take", "/secrets/status", "/secrets/withdraw"),
     }
     for _, _, operation in operations():

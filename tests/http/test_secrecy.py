@@ -63,6 +63,7 @@ def requests_for(document_id, erasure_id, guess):
         routes.TAKE_SECRET_ROUTE: ("/secrets/take", as_json(ticket=document_id, purpose="p")),
         routes.SECRET_STATUS_ROUTE: ("/secrets/status", as_json(handle=document_id)),
         routes.WITHDRAW_SECRET_ROUTE: ("/secrets/withdraw", as_json(handle=document_id)),
+        routes.PROBE_ROUTE: ("/probe", None),
         routes.ROOT_ROUTE: ("/", None),
         routes.DOCS_ROUTE: ("/docs", None),
         routes.OPENAPI_ROUTE: ("/openapi.json", None),

@@ -402,6 +402,7 @@ async def serving(
     eraser=None,
     record_token_use=lambda *_: None,
     access_log=None,
+    majority=None,
 ):
     """A listener on a free port, which is stopped when the block is left.
 
@@ -456,6 +457,7 @@ async def serving(
         local_replica=own,
         counts=calls,
         access_log=access_log,
+        majority=majority,
     )
     listener = await serve_documents(
         service,

@@ -6,6 +6,7 @@
     objects.py         raw content at /objects/KEY     secrets.py        the routes under /secrets
     erasures.py        erasing a subject               key_hashes.py     POST /keys/hash
     subject_documents.py  POST /subjects/documents
+    probe.py           GET /probe, which has no caller and so gets no ``Call``
 
 A handler parses its own fields, notes its document on the ``Call``, calls one operation, and
 formats the result. It raises its errors, which ``docservice.http.api`` turns into responses.

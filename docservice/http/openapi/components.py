@@ -71,6 +71,9 @@ RESPONSE_HEADERS: Final[Mapping[str, JsonObject]] = {
         "all nodes are known to allow that.",
         "takes",
     ),
+    "Stele-Probe": _response_header(
+        "Announces that the server is part of a cluster, and serves `GET /probe`.", "true"
+    ),
     "Stele-Region": _response_header("The region that served the request.", "a"),
     "Stele-Session": _response_header(
         "The session token, which records what the client has seen. Send it with later "

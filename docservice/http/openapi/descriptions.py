@@ -42,7 +42,7 @@ _READ_ERROR_CODES: Final = (
 )
 
 _COMMON_RESPONSE_HEADERS: Final = (
-    *("Stele-Session", "Stele-Region", "X-Request-Id", "traceparent"),
+    *("Stele-Session", "Stele-Probe", "Stele-Region", "X-Request-Id", "traceparent"),
     "Cache-Control",
 )
 _DOCUMENT_RESPONSE_HEADERS: Final = (*_COMMON_RESPONSE_HEADERS, "Stele-Acks")
@@ -272,6 +272,24 @@ SUBJECT_DOCUMENTS: Final = Description(
     "each page's cursor until that is null, and then check `complete`. "
     "Without authentication, requests from web pages are rejected.",
     has_quorum=False,
+)
+PROBE: Final = Description(
+    "probe",
+    "Find a healthy server before a request that must not be sent twice",
+    [component_reference("parameters", "timeout")],
+    {
+        "204": Success(
+            "The server has just heard from a majority of the replicas, or has waited for 0.75 s.",
+            (*(h for h in _COMMON_RESPONSE_HEADERS if h != "Stele-Session"), "Stele-Hedging"),
+        )
+    },
+    [
+        *("malformed-request", "invalid-header", "method-not-allowed", "host-not-allowed"),
+        *("too-many-requests", "too-many-connections", "overloaded"),
+    ],
+    details="Send it to another server too if the first is slow, and use the one that responds "
+    "first. It is no health check, because it succeeds without a majority.",
+    is_open=True,
 )
 
 # Objects

@@ -48,6 +48,8 @@ class Description(msgspec.Struct, frozen=True):
     has_quorum: bool = True
     #: The parameter, in the path or the query, that names what the request is about.
     target: JsonObject | None = None
+    #: Whether it needs no token. It then has no session either, and none of the common parameters.
+    is_open: bool = False
 
 
 def build_document(
@@ -59,7 +61,11 @@ def build_document(
     bodies: list[type | None] = [Problem]
     for method, route, scope, description in endpoints:
         path, target = paths.setdefault(route, {}), description.target
-        operation = _build_operation(description, scope, common_codes)
+        operation = _build_operation(
+            description, scope, () if description.is_open else common_codes
+        )
+        if description.is_open:
+            operation |= {"parameters": [*description.parameters], "security": []}
         if target and target["in"] == "path":
             path["parameters"] = [target]
         elif target:
@@ -138,7 +144,7 @@ def _build_operation(
     operation: JsonObject = {
         "operationId": description.operation_id,
         "summary": description.summary,
-        "description": f"{description.details} {_describe_scope(scope)}".lstrip(),
+        "description": f"{description.details} {_describe_scope(description, scope)}".lstrip(),
         "parameters": [
             *(components.QUORUM_PARAMETERS if description.has_quorum else ()),
             *components.COMMON_PARAMETERS,
@@ -152,7 +158,9 @@ def _build_operation(
     return operation
 
 
-def _describe_scope(scope: Scope | None) -> str:
+def _describe_scope(description: Description, scope: Scope | None) -> str:
+    if description.is_open:
+        return "Needs no token."
     if scope is None:
         return "Each operation needs its own scope."
     alternative = ", or both read and delete" if scope is Scope.TAKE else ""

@@ -5,6 +5,7 @@ first, because its client may be sending a request at that moment. A 408 means t
 (RFC 9110, section 15.5.9), so the client may retry even a create without a key.
 """
 
+from collections.abc import Callable
 from typing import Any, Final
 from wsgiref.handlers import format_date_time
 
@@ -30,6 +31,8 @@ class Listener(ClientListener):
     ) -> None:
         super().__init__(http, capacity, clock, log)
         self.app = app
+        #: Whether this server is known to lack a majority of its cluster.
+        self.is_cut_off: Callable[[], bool] = lambda: False
         self.parser_config = ParserConfig(app.used_header_names, app.used_header_prefixes)
         #: The last lines of a response's headers, in three variants: Date, a Connection header if
         #: one is needed, and the blank line.

@@ -27,7 +27,7 @@ async function respond({ success, faults, headers: byServer }, { origin, pathnam
   }
   const { body, delay_s = 0.01, headers: extra = byServer[origin] ?? {} } = found;
   if (!body) return new Promise(() => {});
-  const { status = 200 } = body;
+  const { status = pathname === "/probe" ? 204 : 200 } = body;
   let delayMs = 1000 * delay_s;
   if (found.pauses) delayMs += 1000 * found.until_s - now;
   if (found.queues) {
@@ -39,7 +39,7 @@ async function respond({ success, faults, headers: byServer }, { origin, pathnam
   const headers = new Map(Object.entries(extra));
   if (body.code) headers.set("Content-Type", "application/problem+json");
   if (status === 429 || status === 503) headers.set("Retry-After", "1");
-  return { status, ok: status === 200, headers, text: async () => JSON.stringify(body) };
+  return { status, ok: status < 300, headers, text: async () => JSON.stringify(body) };
 }
 
 const results = {};
@@ -56,7 +56,7 @@ for (const [name, scenario] of Object.entries(scenarios)) {
   const calls = scenario.starts_s.map(async (at) => {
     await sleep(1000 * at);
     try {
-      await secrets.create("ann", { purpose: "login", ttlSeconds: 300 });
+      await secrets.create("ann", { purpose: "login", ttlSeconds: 300, subjects: scenario.subjects });
       if (scenario.takes) await secrets.take("ticket", { purpose: "login" });
     } catch (error) {
       if (!(error instanceof SteleError)) throw error;

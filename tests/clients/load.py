@@ -45,7 +45,7 @@ class Cluster:
         if body is None or delay_s > timeout_s:
             await asyncio.sleep(timeout_s)
             raise self._package.NoAnswer("timed out", "unknown")
-        status = body.get("status", 200)
+        status = body.get("status", 204 if request.target == "/probe" else 200)
         await asyncio.sleep(int(sent["Stele-Timeout-Ms"]) / 1000 if status == 504 else delay_s)
         if not status:
             raise self._package.NoAnswer("reset", "unknown")
@@ -69,7 +69,9 @@ async def run(scenario, package):
     async def call(at_s):
         await asyncio.sleep(at_s)
         try:
-            await client.secrets.create("ann", purpose="login", ttl_seconds=300)
+            await client.secrets.create(
+                "ann", purpose="login", ttl_seconds=300, subjects=scenario.get("subjects", ())
+            )
             if scenario["takes"]:
                 await client.secrets.take("ticket", purpose="login")
         except package.SteleError:

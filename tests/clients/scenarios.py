@@ -26,8 +26,11 @@ def steady(rate, seconds, from_s=0):
     return [from_s + number / rate for number in range(int(rate * seconds))]
 
 
-def scenario(starts_s, *faults, regions=None, takes=True, headers=None, deadline_s=10):
-    """With ``headers``, the servers send these and their region, and so can get hedges."""
+def scenario(starts_s, *faults, regions=None, takes=True, headers=None, deadline_s=10, **options):
+    """With ``headers``, the servers send these and their region, and so can get hedges.
+
+    The option ``subjects`` is passed to each create.
+    """
     regions = regions or {"a": A, "b": B}
     by_server = {
         url: {"Stele-Region": region} | headers
@@ -36,4 +39,4 @@ def scenario(starts_s, *faults, regions=None, takes=True, headers=None, deadline
         if headers is not None
     }
     fields = {"regions": regions, "takes": takes, "success": SUCCESS, "headers": by_server}
-    return fields | {"starts_s": starts_s, "faults": faults, "deadline_s": deadline_s}
+    return fields | {"starts_s": starts_s, "faults": faults, "deadline_s": deadline_s} | options

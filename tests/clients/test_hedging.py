@@ -20,6 +20,7 @@ from tests.support.npm import run_module
 pytestmark = pytest.mark.xdist_group("hedging")
 
 NODE, ALLOWED = ("server", False), ("permission", "takes", 0, 5)
+PROBING = ("server", False, True)
 FAST, SLOW = [("latency", "read", 5)], [("latency", "read", 300)]
 SPENT = [("spend", 500)] * 10
 #: Each case has events and the result of the last one. Times are in ms, and None means never.
@@ -48,6 +49,19 @@ CASES = {
     "an overload": ([NODE, *SLOW * 16, *FAST, ("delay", "read", 0)], 899),
     "its end": ([NODE, *SLOW * 999, *FAST * 200, ("delay", "read", 0)], 50),
     "slow ones of another kind": ([NODE, *SLOW * 16, ("delay", "create", 0)], 50),
+    "no probe before a response": ([("probe", None, 0)], False),
+    "no probe without an announcement": ([NODE, ("probe", None, 0)], False),
+    "no probe after a rollback": ([PROBING, NODE, ("probe", None, 0)], False),
+    "a probe for an unsafe request": ([PROBING, ("probe", None, 0)], True),
+    "a probe for a delete": ([PROBING, ("probe", "delete", 0)], True),
+    "no probe for a read": ([PROBING, *SLOW * 16, ("probe", "read", 0)], False),
+    "no probe for a hedged create": ([PROBING, ("probe", "create", 0)], False),
+    "no probe for an allowed take": ([PROBING, ALLOWED, ("probe", "take", 9999)], False),
+    "a probe for an old permission": ([PROBING, ALLOWED, ("probe", "take", 10_000)], True),
+    "a probe's hedge": ([PROBING, *SLOW * 16, ("delay", "probe", 0)], 50),
+    "a slow probe": ([PROBING, ("latency", "probe", 750), ("delay", "probe", 0)], 150),
+    "a probe's proof": ([("proof", 204)], 100),
+    "a server without probes": ([("proof", 404)], 4000),
     "the first hedges": (SPENT, True),
     "early hedges": ([("spend", 499)] * 6, True),
     "the reserve": ([("spend", 499)] * 7, False),
@@ -70,7 +84,11 @@ def in_python(cases):
             return None if delay_s == inf else round(1000 * delay_s)
 
         methods = {
-            "server": lambda is_test_server: hedging.note_server(is_test_server=is_test_server),
+            "server": lambda is_test_server, has_probes=False: hedging.note_server(
+                is_test_server=is_test_server, has_probes=has_probes
+            ),
+            "probe": lambda kind, now: hedging.needs_probe(kind, now / 1000),
+            "proof": lambda status: round(1000 * hedging.proof_s(status)),
             "permission": lambda header, *ms: hedging.note_permission(
                 header, *(each / 1000 for each in ms)
             ),
@@ -89,7 +107,7 @@ def in_python(cases):
 def in_javascript(cases):
     program = f"""
 const methods = {{ server: "noteServer", permission: "notePermission", latency: "noteLatency",
-  delay: "delayMs", spend: "spend", win: "noteWin" }};
+  delay: "delayMs", spend: "spend", win: "noteWin", probe: "needsProbe", proof: "proofMs" }};
 console.log(JSON.stringify({json.dumps(cases)}.map((events) => {{
   const hedging = new Hedging();
   const last = events.map(([name, ...rest]) => hedging[methods[name]](...rest)).at(-1);

@@ -1,0 +1,43 @@
+// A probe is a harmless request that is hedged in place of one that cannot be.
+// The Python client's probing.py explains the rules.
+
+/** @import { Request } from "./types.js" */
+/** @import { Server } from "./policy.js" */
+import { sleep } from "./time.js";
+
+/** @type {Request} */
+export const PROBE = { method: "GET", path: "/probe", hedgeAs: "probe", accepts: () => true };
+// Every release rejects this read at once.
+export const FALLBACK_PATH = "/documents";
+// How often a request checks the probe that it waits for, at first and at last.
+const POLL_MS_MIN = 1;
+const POLL_MS_MAX = 25;
+
+/** A probe with its hedges, whose result all waiting requests share. */
+export class Probe {
+  /** @type {Server | undefined} */
+  winner;
+
+  /**
+   * @param {Server} server
+   * @param {number} endsAt
+   */
+  constructor(server, endsAt) {
+    this.endsAt = endsAt;
+    // Until the end, this is the probed server: a request that cannot wait any longer moves on.
+    this.failed = [server];
+  }
+
+  /**
+   * Wait for the end. A promise would not do: Cloudflare Workers drop it with its sender's request.
+   * @param {number} until
+   * @param {AbortSignal} [signal]
+   */
+  async wait(until, signal) {
+    for (let pollMs = POLL_MS_MIN; ; pollMs = Math.min(2 * pollMs, POLL_MS_MAX)) {
+      const leftMs = Math.min(this.endsAt, until) - performance.now();
+      if (leftMs <= 0) return;
+      await sleep(Math.min(pollMs, leftMs), signal);
+    }
+  }
+}

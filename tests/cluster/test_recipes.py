@@ -63,7 +63,7 @@ def test_recipes_behave_as_documented_while_another_region_is_down(two, recipes)
     assert not recipes.store.get_subject_documents("bob").complete
     token = recipes.start_session("ann")
     assert recipes.user_of(token) == "ann"
-    assert not recipes.log_out_everywhere("ann")
+    wait_until(lambda: recipes.log_out_everywhere("ann"))
     assert recipes.user_of(token) is None
 
     recipes.store.close()

@@ -24,6 +24,7 @@ def recipes_on(url, directory):
         yield recipes
     finally:
         recipes.store.close()
+        recipes.impatient.close()
         recipes.database.close()
 
 

@@ -128,18 +128,37 @@ def test_status_is_reported_for_29_days_even_after_a_late_take_or_withdrawal(rec
 def test_logging_out_everywhere_ends_only_that_users_sessions(recipes, url):
     tokens = [recipes.start_session(user) for user in ("ann", "ann", "bob")]
     record = recipes.store.create("stays", subjects=["ann"])
-    with url.failing("incomplete"):
+    with url.failing("unavailable"):
         assert not recipes.log_out_everywhere("ann")
-    assert recipes.log_out_everywhere("ann")
+    # A node that is down does not matter.
+    with url.failing("incomplete"):
+        assert recipes.log_out_everywhere("ann")
     assert [recipes.user_of(token) for token in tokens] == [None, None, "bob"]
     assert recipes.store.get(record.id).content == "stays"
     assert recipes.log_out_everywhere("a user without sessions")
 
 
-@pytest.fixture(params=["recipe", "application"])
-def delete_account(request, recipes):
+def test_deletion_job_erases_once_and_again_after_a_restore_until_it_is_backed_up(recipes, url):
+    def pending():
+        return dict(recipes.database.execute("SELECT * FROM deletions").fetchall())
+
+    token = recipes.start_session("eve")
+    with url.failing("incomplete"):
+        recipes.delete_account("eve")
+        recipes.finish_deletions()
+        first = pending()
+        with patch.object(stele.Client, "erase_subject", side_effect=AssertionError):
+            recipes.finish_deletions()
+        assert (recipes.user_of(token), pending(), [*first]) == (None, first, ["eve"])
+    recipes.database.execute("UPDATE deletions SET erasure = ?", ["0" * 32])
+    recipes.finish_deletions()
+    assert pending() == {}
+
+
+@pytest.fixture
+def delete_account(recipes):
     with patch("time.sleep"):
-        yield (recipes if request.param == "recipe" else Accounts(recipes.store)).delete_account
+        yield Accounts(recipes.store).delete_account
 
 
 def test_deleted_account_is_final_only_once_it_is_backed_up(delete_account, url):

@@ -17,7 +17,7 @@ Rules
 """
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain
 from operator import itemgetter
 from typing import Final
@@ -31,6 +31,7 @@ from docservice.creation import (
     select_record_builder,
 )
 from docservice.events import DocumentEventLogger, GetLogFields
+from docservice.operations.late_creates import create_unless_late
 from docservice.outcomes import ContentTooLarge, CreateSuccess, DocumentDeleted, UnknownHome
 from docservice.sessions.judge import CHECK_LOSS, DELETED, QUORUM, WRITE
 from docservice.sessions.loss import LossCheck
@@ -47,6 +48,7 @@ from kvnode.model.record import (
     Create,
 )
 from kvnode.runtime.ports import Clock, Entropy
+from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import run_concurrently
 from kvnode.store import (
     BATCH_BYTES_MAX,
@@ -91,6 +93,7 @@ class Creates:
         self._regions = settings.region_names
         self._build_records = select_record_builder()
         self._loss_check = LossCheck(store, settings, sessions, clock)
+        self._create_unless_late = partial(create_unless_late, self._create_batch, clock.now_ms)
 
     def create(
         self,
@@ -100,6 +103,7 @@ class Creates:
         session: Session,
         get_log_fields: GetLogFields,
         done: ResultCallback[CreateSuccess | StoreError],
+        wait: ClientWait | None = None,
     ) -> None:
         """Create a document, and pass the result or the error to the callback ``done``.
 
@@ -109,6 +113,7 @@ class Creates:
 
         Args:
             session: The client's session, in which the new document is recorded.
+            wait: For a document with subjects (``docservice.operations.late_creates``).
         """
         stored_id = None
         if new.attributes.home is not None and (unknown := self._check_home(new)):
@@ -129,7 +134,11 @@ class Creates:
                 options = _idempotent_write_options(options)
                 stored_id = self._store.to_stored_document_id(self._store.id_of_key(new.key))
         batch, creation = self._store.batch, (prepared, session, get_log_fields)
-        batch(self._create_batch, creation, stored_id, size, options, deadline_s, done)
+        if wait is None:
+            batch(self._create_batch, creation, stored_id, size, options, deadline_s, done)
+        else:
+            queued = creation, wait
+            batch(self._create_unless_late, queued, stored_id, size, options, deadline_s, done)
 
     async def create_all(
         self,
@@ -138,12 +147,14 @@ class Creates:
         deadline_s: float,
         session: Session,
         get_log_fields: GetLogFields = dict,
+        wait: ClientWait | None = None,
     ) -> Sequence[CreateSuccess | StoreError]:
         """Create several documents for one client, and return a result or an error for each.
 
         Args:
             wanted: At most BATCH_RECORDS_MAX documents. Either each has a different idempotency
                 key, or none has a key.
+            wait: If any of them has subjects.
         """
         if wanted and wanted[0].key is not None:
             options = _idempotent_write_options(options)
@@ -166,7 +177,12 @@ class Creates:
                     batch_bytes = 0
                 batches[-1].append((document, session, get_log_fields))
                 batch_bytes += size
-        writes = (self._create_batch(batch, options, deadline_s) for batch in batches)
+        writes = (
+            self._create_batch(batch, options, deadline_s)
+            if wait is None
+            else self._create_unless_late([(item, wait) for item in batch], options, deadline_s)
+            for batch in batches
+        )
         by_batch = [await next(writes)] if len(batches) == 1 else await run_concurrently(writes)
         results = chain.from_iterable(by_batch)
         return [item if isinstance(item, StoreError) else next(results) for item in prepared]
@@ -202,7 +218,11 @@ class Creates:
         return None
 
     async def _create_batch(
-        self, creations: list[_CreateBatchItem], options: WriteOptions, deadline_s: float
+        self,
+        creations: list[_CreateBatchItem],
+        options: WriteOptions,
+        deadline_s: float,
+        dated_ms: int = 0,
     ) -> Sequence[CreateSuccess | StoreError]:
         """Store a batch of documents, and return a result or an error for each."""
         partition: int | None = 0
@@ -215,7 +235,7 @@ class Creates:
                 partition = partition_of_id_tail(tail, self._partitions)
         flat, built = self._build_records(
             [*map(_document_of_batch_item, creations)],
-            self._now_ms(),
+            dated_ms or self._now_ms(),
             random,
             partition,
             self._partitions,

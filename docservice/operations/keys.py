@@ -203,11 +203,13 @@ class KeyService:
         get_log_fields: GetLogFields = dict,
         *,
         has_default_ttl: bool = False,
+        wait: ClientWait | None = None,
     ) -> CreateSuccess | UnchangedPutResult:
         """Store a document under its key. The put is create-only if ``new.fail_if_key_exists``.
 
         Args:
             has_default_ttl: Whether the TTL comes from a setting, and not from the client.
+            wait: For a document with subjects (``docservice.operations.late_creates``).
 
         Raises:
             KeyOutlivesTtl: The key has the same content, with a longer TTL or none.
@@ -221,7 +223,9 @@ class KeyService:
         options = quorums.create_only if is_create_only else quorums.write
         try:
             created: CreateSuccess = await await_callback_result(
-                partial(documents.create, new, options, deadline_s, session, get_log_fields)
+                partial(
+                    documents.create, new, options, deadline_s, session, get_log_fields, wait=wait
+                )
             )
         except IdempotencyKeyDeleted as deleted:
             raise IdempotencyKeyDeleted(f"{deleted}. {_REMEDY}") from None

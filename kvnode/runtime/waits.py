@@ -1,7 +1,8 @@
 """Decides whether a take, or the delete of a key, may still erase anything.
 
 A take that runs for nobody destroys a secret unread, and a late delete can remove the key's next
-value. Each such request therefore carries a ``ClientWait`` from its socket to its coordinator.
+value. Each such request therefore carries a ``ClientWait`` from its socket to its coordinator. A
+create with subjects carries one too (``docservice.operations.late_creates``).
 
 Rules
 -----

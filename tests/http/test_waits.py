@@ -8,6 +8,7 @@ from math import inf
 import pytest
 
 from kvnode.capacity import sockets
+from kvnode.runtime.waits import ClientWait
 from tests.http.connections import until_arrived, until_no_connection
 from tests.support.http import PATIENCE_S, request
 
@@ -108,6 +109,25 @@ async def test_late_create_cannot_follow_the_erasure_of_its_subject(served, crea
         assert status_of(await wire.ask(late)) == 201
     erased = await served.call("POST", "/subjects/erase", b'{"subject": "ann"}')
     assert json.loads(erased.body)["documents"] == 1
+
+
+@pytest.mark.parametrize("create", CREATES_WITH_SUBJECT.values(), ids=CREATES_WITH_SUBJECT)
+async def test_create_that_stalls_after_its_check_is_dated_before_the_stall(
+    served, create, monkeypatch
+):
+    """An erasure during the stall then covers the document, however late that arrives."""
+    checked_at_ms, check = [], ClientWait.rejection
+
+    def check_and_stall(wait):
+        checked_at_ms.append(served.clock.now_ms)
+        served.clock.now_ms += 1000
+        return check(wait)
+
+    monkeypatch.setattr(ClientWait, "rejection", check_and_stall)
+    served.store.records.clear()
+    assert status_of(await served.ask(request(*create[:3], **create[3]))) == 201
+    [record] = served.store.records.values()
+    assert record.create.created_at_ms <= checked_at_ms[-1]
 
 
 async def test_pause_counts_against_the_requests_own_timeout(served):

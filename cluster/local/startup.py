@@ -79,11 +79,14 @@ class StartingProcess:
     is_not_cluster_member: bool = False
 
     @property
+    def is_behind_backup(self) -> bool:
+        return BEHIND_BACKUP_REASON in (self.unready_reason or "")
+
+    @property
     def awaits_operator(self) -> bool:
         """Whether the node cannot become ready before it is added, readmitted or restored."""
-        reason = self.unready_reason or ""
-        is_excluded = DECLARED_GONE_REASON in reason or BEHIND_BACKUP_REASON in reason
-        return self.is_not_cluster_member or is_excluded
+        is_gone = DECLARED_GONE_REASON in (self.unready_reason or "")
+        return self.is_not_cluster_member or is_gone or self.is_behind_backup
 
     def progress_markers(self) -> set[str]:
         """Return strings that describe the process's startup state.

@@ -30,7 +30,7 @@ from tests.simulation.support.backed_up_keys import SETTINGS, Key
 from tests.simulation.support.backups import copy_disks, replace_disks
 from tests.simulation.support.followers import Rig, record
 
-OPEN, CLOSED, WAITING = {""}, {BEHIND_BACKUP_REASON}, {AWAITING_FOLLOWER_REASON}
+OPEN, CLOSED, WAITING = "", BEHIND_BACKUP_REASON, AWAITING_FOLLOWER_REASON
 TWO_REGIONS = settings_of(partitions=1, regions="ab")
 WAIT_S = 60.0
 
@@ -40,17 +40,18 @@ def _fast_disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
 
-def reasons(cluster):
-    return {machine.serving.client_gate.closed_reason() for machine in cluster.alive()}
+def check(cluster, expected):
+    reasons = {machine.serving.client_gate.closed_reason() for machine in cluster.alive()}
+    assert reasons == {expected}, f"the nodes report {reasons}"
 
 
-async def review(rig):
-    """Run an update, which may be refused, and return why the nodes reject clients."""
+async def review(rig, expected):
+    """Run an update, which may be refused, and check whether the nodes serve clients."""
     await asyncio.sleep(3.0)
     with suppress(BackupError, OSError):
         await rig.try_update()
     await asyncio.sleep(0.5)
-    return reasons(rig.cluster)
+    check(rig.cluster, expected)
 
 
 async def followed(cluster, path):
@@ -72,7 +73,7 @@ async def deleted_since_copy(cluster, path):
 async def closed(cluster, path):
     rig, key, disks = await deleted_since_copy(cluster, path)
     await replace_disks(cluster, disks)
-    assert await review(rig) == CLOSED
+    await review(rig, CLOSED)
     return rig, key, disks
 
 
@@ -104,13 +105,13 @@ async def test_rollback_closes_the_cluster_through_restarts_until_a_restore(clus
     # The second round returns to disks from before the first restore.
     for _ in range(2):
         await replace_disks(cluster, disks)
-        assert await review(rig) == CLOSED
+        await review(rig, CLOSED)
         await restart_all(cluster)
-        assert reasons(cluster) == CLOSED
+        check(cluster, CLOSED)
         await asyncio.sleep(3.0)
         await rig.restore()
         await asyncio.sleep(0.5)
-        assert reasons(cluster) == OPEN
+        check(cluster, OPEN)
         assert all(machine.stored(key.id).create is None for machine in cluster.alive())
         await rig.update()
 
@@ -139,7 +140,7 @@ async def test_deleted_document_of_a_reused_key_closes_the_cluster(cluster, tmp_
     await key.create()
     await rig.update()
     await replace_disks(cluster, disks)
-    assert await review(rig) == CLOSED
+    await review(rig, CLOSED)
 
 
 @pytest.mark.parametrize("is_emptied", [False, True])
@@ -150,16 +151,16 @@ async def test_lost_revocation_closes_the_cluster(cluster, tmp_path, is_emptied)
     await rig.update()
     empty = {name: machine.empty for name, machine in cluster.nodes.items()}
     await replace_disks(cluster, empty if is_emptied else disks)
-    assert await review(rig) == CLOSED
+    await review(rig, CLOSED)
 
 
 @simulated(TWO_REGIONS)
 async def test_only_a_rollback_of_all_regions_closes_them(cluster, tmp_path):
     rig, _, disks = await deleted_since_copy(cluster, tmp_path)
     await replace_disks(cluster, {name: disks[name] for name in cluster.region("a")})
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
     await replace_disks(cluster, disks)
-    assert await review(rig) == CLOSED
+    await review(rig, CLOSED)
 
 
 # What opens it
@@ -171,9 +172,9 @@ async def test_accepted_loss_opens_the_cluster_for_good(cluster, tmp_path):
     assert (
         await on_node(cluster, "a2", lambda node: node.followed_backup.accept_loss())
     ).was_behind
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
     await restart_all(cluster)
-    assert await review(Rig(cluster, rig.path)) == OPEN
+    await review(Rig(cluster, rig.path), OPEN)
 
 
 @simulated(SETTINGS)
@@ -183,7 +184,7 @@ async def test_verdict_from_before_an_accepted_loss_closes_nothing(cluster, tmp_
     await on_node(cluster, "a2", lambda node: node.followed_backup.accept_loss())
     await on_node(cluster, "a1", lambda node: node.followed_backup.apply_gate_order(late))
     await asyncio.sleep(1.0)
-    assert reasons(cluster) == OPEN
+    check(cluster, OPEN)
 
 
 @simulated(SETTINGS)
@@ -192,8 +193,8 @@ async def test_following_a_new_location_opens_the_cluster_but_unfollowing_does_n
 ):
     await closed(cluster, tmp_path)
     await on_node(cluster, "a1", lambda node: node.followed_backup.unfollow())
-    assert reasons(cluster) == CLOSED
-    assert await review(Rig(cluster, tmp_path / "new", take_over=True)) == OPEN
+    check(cluster, CLOSED)
+    await review(Rig(cluster, tmp_path / "new", take_over=True), OPEN)
 
 
 @simulated(SETTINGS)
@@ -203,7 +204,7 @@ async def test_setting_turns_the_rule_off(cluster, tmp_path):
 
     rig, _, _ = await closed(cluster, tmp_path)
     await on_node(cluster, "a1", turn_off)
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
 
 
 # What must never close it
@@ -220,9 +221,9 @@ async def test_lost_creates_close_nothing(cluster, tmp_path):
     await Key(cluster, "other").create()
     await rig.update()
     await replace_disks(cluster, disks)
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
     with patch.object(closing, "BackupComparison", None):
-        assert await review(rig) == OPEN
+        await review(rig, OPEN)
 
 
 @simulated(SETTINGS)
@@ -235,7 +236,7 @@ async def test_replaced_replica_with_the_only_copy_of_a_delete_closes_nothing(cl
     await cluster.restart(*cluster.nodes)
     await asyncio.sleep(20.0)
     await rig.check_refuses("is ahead of the cluster")
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
 
 
 @simulated(SETTINGS)
@@ -247,7 +248,7 @@ async def test_node_that_is_down_closes_nothing(cluster, tmp_path):
     for name in ("a1", "a2"):
         cluster.replace_disk(name, disks[name])
     await cluster.restart("a1", "a2")
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
 
 
 @simulated(SETTINGS)
@@ -256,10 +257,10 @@ async def test_backup_that_a_restored_cluster_has_continued_closes_nothing(clust
     await replace_disks(cluster, {name: machine.empty for name, machine in cluster.nodes.items()})
     await rig.restore()
     await key.delete()
-    await review(rig)
+    await review(rig, OPEN)
     await replace_disks(cluster, disks)
     await rig.check_refuses("is ahead of the cluster")
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
 
 
 @pytest.mark.parametrize("has_other_addresses", [False, True])
@@ -282,9 +283,9 @@ async def test_backup_that_a_copy_of_the_disks_has_continued_closes_nothing(
         await asyncio.sleep(3.0)
         position = MarkRequest(state.id, state.commit, state.reserved)
         await MarkedNodes(SimNodes(cluster), state.id).mark(position)
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
     await restart_all(cluster)
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
 
 
 @pytest.mark.parametrize("is_emptied", [False, True])
@@ -296,7 +297,7 @@ async def test_cluster_that_was_behind_before_its_upgrade_keeps_serving(
     rewrite_state(rig, instance="")
     empty = {name: machine.empty for name, machine in cluster.nodes.items()}
     await replace_disks(cluster, empty if is_emptied else disks)
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
     assert all(machine.serving.followed_backup.report().is_ahead for machine in cluster.alive())
 
 
@@ -305,7 +306,7 @@ async def test_node_that_runs_its_own_follower_is_not_closed(cluster, tmp_path):
     rig, _, disks = await deleted_since_copy(cluster, tmp_path)
     await replace_disks(cluster, disks)
     cluster.nodes["a1"].serving.followed_backup.expects_follower = True
-    assert await review(rig) == OPEN
+    await review(rig, OPEN)
 
 
 # The wait of a starting node
@@ -322,17 +323,17 @@ async def test_restarted_cluster_waits_for_the_verdict_and_never_opens_if_behind
     wait_at_next_start(cluster)
     await restart_all(cluster)
     await asyncio.sleep(WAIT_S / 2)
-    assert reasons(cluster) == WAITING
-    assert await review(rig) == OPEN
+    check(cluster, WAITING)
+    await review(rig, OPEN)
 
     await replace_disks(cluster, disks)
     await cluster.lose("a3")
-    assert await review(rig) == WAITING
+    await review(rig, WAITING)
     await cluster.restart("a3")
-    assert await review(rig) == CLOSED
+    await review(rig, CLOSED)
     await rig.restore()
     await asyncio.sleep(0.5)
-    assert reasons(cluster) == OPEN
+    check(cluster, OPEN)
 
 
 @pytest.mark.parametrize("has_gate", [True, False])
@@ -346,7 +347,7 @@ async def test_rolling_restart_needs_no_follower(cluster, monkeypatch, has_gate)
         cluster.kill(name)
         await cluster.restart(name)
         await asyncio.sleep(0.3)
-        assert reasons(cluster) == OPEN
+        check(cluster, OPEN)
 
 
 @pytest.mark.parametrize("fault", ["unreachable", "empty", "manifest", "index"])
@@ -365,7 +366,7 @@ async def test_target_that_cannot_be_read_ends_the_wait(cluster, tmp_path, monke
     else:
         for path in rig.path.rglob(f"*{fault}*"):
             path.write_bytes(b"damaged")
-    assert await review(Rig(cluster, rig.path)) == OPEN
+    await review(Rig(cluster, rig.path), OPEN)
 
 
 @simulated(SETTINGS)
@@ -373,10 +374,10 @@ async def test_wait_ends_at_its_deadline_or_on_an_operators_word(cluster):
     wait_at_next_start(cluster)
     await restart_all(cluster)
     await asyncio.sleep(WAIT_S + 1)
-    assert reasons(cluster) == OPEN
+    check(cluster, OPEN)
     await restart_all(cluster)
     assert (
         await on_node(cluster, "a1", lambda node: node.followed_backup.accept_loss())
     ).was_waiting
     await asyncio.sleep(1.0)
-    assert reasons(cluster) == OPEN
+    check(cluster, OPEN)

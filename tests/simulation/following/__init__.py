@@ -6,6 +6,7 @@
     faults.py         the follower of a random history, and the faults that aim at it
     recovery.py       a new cluster after the loss of all disks, and the restore into it
     disasters.py      a host on an old disk, or one that was replaced
+    closing.py        old or empty disks, which may close the cluster to its clients
     aging.py          tombstones that leave the backup, and old disks that might need them
     damage.py         damaged files and pasted keys
 

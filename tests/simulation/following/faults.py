@@ -5,7 +5,7 @@ Rules
 1. The follower runs from the start until the history's last probes. A supervisor restarts it.
 2. If it still advises a restore after the faults, an operator follows that advice.
 3. At a random moment, the target is copied as if all disks were lost. ``recovery`` continues from
-   there, so a history has both a total loss and an ordinary end. So does ``disasters``.
+   there, so a history has both a total loss and an ordinary end. So do the other sequels.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import asyncio
 from tests.simulation.checker import followed
 from tests.simulation.checker.followed import BackupWatch
 from tests.simulation.clocks import HOUR_S, YEAR_S
-from tests.simulation.following import aging, disasters, host, recovery
+from tests.simulation.following import aging, closing, disasters, host, recovery
 from tests.simulation.following.applications import (
     REPEATS,
     UNKNOWN_ORDERS,
@@ -32,6 +32,7 @@ COUNTED_IN_FOLLOWING = (
     *(followed.BACKED_UP, followed.ERASED_DOCUMENTS, REPEATS, UNKNOWN_ORDERS),
     *recovery.COUNTED,
     *disasters.COUNTED,
+    *closing.COUNTED,
 )
 _INTERVALS_S = (0.4, 1.0, 2.0)
 _QUIET_S = (0.1, 2.5)
@@ -105,7 +106,8 @@ class Following(Trouble):
     async def _copy_for_loss(self):
         cluster, chance = self._cluster, self._cluster.loop.stream("loss of a followed cluster")
         await asyncio.sleep(chance.uniform(*_LOSS_S))
-        images = {name: machine.disk.image() for name, machine in cluster.nodes.items()}
+        old = closing.Disks.of(cluster, self.watch)
+        images = old.images
         await asyncio.sleep(chance.uniform(*_LOSS_S))
         # A new cluster starts with the first layout, the default node key and healthy key files.
         unfit = {"layouts", "copies", "gone", "returns", "disks", "own_keys", "finalizing"}
@@ -115,8 +117,11 @@ class Following(Trouble):
             erasures.append(PendingErasure(chance.choice(TENANTS), chance.choice(SUBJECTS)))
         self._old_disks = None if cluster.features & unfit else images
         disasters.plan_disasters(cluster, self.watch, self._old_disks)
+        if self._old_disks:
+            closing.plan_closing(cluster, self.watch, old)
         images = images if has_old_disks else None
-        recovery.plan_recovery(cluster, self.watch, images, erasures, chance.choice([0, 0, 2]))
+        runs, may_close = chance.choice([0, 0, 2]), chance.random() < 0.5
+        recovery.plan_recovery(cluster, self.watch, images, erasures, runs, may_close=may_close)
 
     # Faults -------------------------------------------------------------------------------
 
@@ -179,9 +184,10 @@ class Following(Trouble):
     # Progress -----------------------------------------------------------------------------
 
     async def probe(self):
-        """Check I107. Call this once the cluster has converged."""
+        """Check I107 and I116. Call this once the cluster has converged."""
         started_s = self._cluster.now_s()
         await self._losing
+        closing.check_never_closed(self._cluster, self.watch)
         # Waiting out a standby or the retry of a clean-up would double the cost of most histories.
         if self._chance.random() > _KEPT_RUNNING_SHARE:
             self._second.kill()

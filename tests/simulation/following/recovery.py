@@ -14,6 +14,8 @@ from contextlib import closing, suppress
 from copy import copy
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cluster.backup.format.reading import open_backup
 from kvnode.errors import StoreError
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
@@ -53,14 +55,18 @@ class _Loss(NamedTuple):
     #: The erasures that applications go on with.
     erasures: list[PendingErasure]
     ordinary_run_count: int
+    #: If not, the cluster keeps serving, and so accepts erasures that a restore must not undo.
+    may_close: bool
 
 
-def plan_recovery(cluster, watch, images=None, erasures=(), ordinary_run_count=0):
+def plan_recovery(
+    cluster, watch, images=None, erasures=(), ordinary_run_count=0, *, may_close=False
+):
     """Recover from a loss at this moment, once the cluster's own history has ended."""
     watch = watch.after_loss(Target(watch.target.files))
     watch.erased_later = [erasure.name for erasure in erasures]
     secrets, erasures = cluster.secrets.acknowledged, [*map(copy, erasures)]
-    loss = _Loss(cluster, watch, images, secrets, erasures, ordinary_run_count)
+    loss = _Loss(cluster, watch, images, secrets, erasures, ordinary_run_count, may_close)
     cluster.sequels.append(lambda: _play(loss))
 
 
@@ -70,7 +76,9 @@ def _play(loss):
         return
     seed = f"{loss.cluster.loop.seed}/recovery"
     loop = SimLoop(seed, order=Order.PROCESSES, start_s=loss.watch.lost_s)
-    cluster = SimCluster(loop, loss.cluster.settings)
+    settings = loss.cluster.settings
+    lifecycle = replace(settings.lifecycle, close_when_behind_backup=loss.may_close)
+    cluster = SimCluster(loop, replace(settings, lifecycle=lifecycle))
     cluster.met, loss.watch.now_s = loss.cluster.met, cluster.now_s
     for name, machine in cluster.nodes.items():
         machine.disk.on_commit = lambda *_: None
@@ -140,4 +148,4 @@ def stored_copies(cluster):
 
 
 async def restore_target(cluster, target):
-    await restore(cluster, open_backup(TargetStorage(target, cluster.loop.processes[TEST])))
+    return await restore(cluster, open_backup(TargetStorage(target, cluster.loop.processes[TEST])))

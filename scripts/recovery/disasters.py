@@ -27,21 +27,19 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from cluster.admin.cluster import Cluster
 from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.backup.format.reading import open_backup
 from cluster.backup.locations import parse_s3_url, storage_at
 from cluster.backup.storage.backends import MANIFEST_FILE
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, CommandError
-from docservice.client.errors import Deleted, NotFound, SteleError, Unauthorized
-from kvnode.security.tokens import Scope
+from docservice.client.errors import SteleError
 from kvnode.storage.disk import replace_file
-from kvnode.views import routes
 from scripts.command import run
 from scripts.recovery.application import Application
 from scripts.recovery.hosts import ServedHost
 from scripts.recovery.ledger import Ledger, Restored, Rule, find_violations
 from scripts.recovery.losses import kill_under_load, read_backup
+from scripts.recovery.witnesses import Witnesses
 from scripts.stage.cluster import REUSE_CONFIG, ClusterError, wait_until
 from scripts.stage.expect import expect
 from scripts.stage.report import print_raw, say
@@ -61,65 +59,9 @@ _CONFIG: Final = f"{REUSE_CONFIG}[lifecycle]\npurge_bucket_s = 10\n"
 _TIMEOUT_S: Final = 300.0
 #: A little more than the follower's interval, so that a kill can hit any step of an update.
 _KILL_WITHIN_S: Final = 6.0
-_POLL_S: Final = 0.05
-_PURPOSE: Final = "witness"
 _VIOLATIONS_SHOWN_MAX: Final = 10
 #: What the output of a start has if it doubts the directory.
 _ALARMS: Final = ("older than its backup", "is restored", "is not updated", "node.outdated")
-
-
-class _Witnesses:
-    """A person, a token and a ticket that the backup later knows to be gone."""
-
-    def __init__(self, host: ServedHost) -> None:
-        self._host, self._name = host, f"witness-{secrets.token_hex(4)}"
-        self._token = host.new_token(_PURPOSE)
-        request = routes.new_token_request(self._name, [Scope.READ], _PURPOSE, 1)
-        self._revoked = Cluster(host.var).send_to_any(request).token
-        with host.client(self._token) as client:
-            client.create("an address", key=self._name, subjects=[self._name])
-            self._ticket = client.secrets.create("x", purpose=_PURPOSE, ttl_seconds=3600).ticket
-
-    def end(self) -> None:
-        self._host.stele("token", "revoke", self._name)
-        with self._host.client(self._token) as client:
-            client.secrets.take(self._ticket, purpose=_PURPOSE)
-            order = client.erase_subject(self._name)
-            wait_until(lambda: bool(client.get_erasure(order.id).backed_up), _TIMEOUT_S)
-
-    @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Request the person throughout a ``with`` block, and try all three after it."""
-        done, client = Event(), self._host.client(self._token)
-
-        def watch() -> None:
-            while not done.wait(_POLL_S):
-                with suppress(SteleError):
-                    client.get(key=self._name)
-                    raise ClusterError("a request got a person whose erasure was backed_up")
-
-        with client, ThreadPoolExecutor(1) as threads:
-            watcher = threads.submit(watch)
-            try:
-                yield
-            finally:
-                done.set()
-            watcher.result()
-        self.check()
-
-    def check(self) -> None:
-        """Raise ClusterError or SteleError unless the first token works, and all three are gone."""
-        with self._host.client(self._token) as client, self._host.client(self._revoked) as revoked:
-            with suppress(NotFound, Deleted):
-                client.get(key=self._name)
-                raise ClusterError("a person is back whose erasure was backed_up")
-            with suppress(NotFound, Deleted):
-                client.secrets.take(self._ticket, purpose=_PURPOSE)
-                raise ClusterError("a used ticket opens again")
-            with suppress(Unauthorized):
-                with suppress(NotFound, Deleted):
-                    revoked.get(key=self._name)
-                raise ClusterError("a revoked token is accepted")
 
 
 class _Site:
@@ -157,7 +99,7 @@ class _Site:
         self._check_ledgers(reported_s)
 
     def corrupt_database(self) -> None:
-        witnesses = _Witnesses(self._host)
+        witnesses = Witnesses(self._host)
         reported_s, database = self._kill_after(witnesses), self._host.var.node_directory("a1")
         for path in database.glob("MANIFEST-*"):
             path.write_bytes(self._random.randbytes(path.stat().st_size))
@@ -168,7 +110,7 @@ class _Site:
         shutil.rmtree(aside)
 
     def replace_host(self) -> None:
-        witnesses, var = _Witnesses(self._host), self._host.var.root
+        witnesses, var = Witnesses(self._host), self._host.var.root
         old, new = self._take_snapshot(), self._root / "new"
         reported_s = self._kill_after(witnesses)
         with witnesses.watching():
@@ -184,7 +126,7 @@ class _Site:
         self._check_ledgers(reported_s)
 
     def damage_backup(self) -> None:
-        witnesses = _Witnesses(self._host)
+        witnesses = Witnesses(self._host)
         reported_s = self._kill_after(witnesses)
         layers = open_backup(self._target).manifest.layers
         name = self._random.choice([part.data.name for layer in layers for part in layer.parts])
@@ -204,7 +146,7 @@ class _Site:
             wait_until(lambda: self._host.followed_s() > 0, _TIMEOUT_S)
             writer = open_backup(self._target).manifest.following
             trial.serve("--backup", self._target, f"--backup-key={self._key}", "--rehearse")
-            witnesses = _Witnesses(self._host)
+            witnesses = Witnesses(self._host)
             witnesses.end()
         trial.delete_files()
         state = open_backup(self._target).manifest.following
@@ -272,14 +214,14 @@ class _Site:
         self._check_ledgers(time.time())
         return snapshot
 
-    def _kill_after(self, witnesses: _Witnesses) -> float:
+    def _kill_after(self, witnesses: Witnesses) -> float:
         """Kill the host under load, and return the time up to which its backup is complete."""
         witnesses.end()
         loss = kill_under_load(self._host, self._applications, self._random)
         return max(loss.followed_s, read_backup(self._target, self._key)[0])
 
-    def _roll_back(self) -> tuple[_Witnesses, float]:
-        witnesses, snapshot = _Witnesses(self._host), self._take_snapshot()
+    def _roll_back(self) -> tuple[Witnesses, float]:
+        witnesses, snapshot = Witnesses(self._host), self._take_snapshot()
         reported_s = self._kill_after(witnesses)
         shutil.rmtree(self._host.var.root)
         snapshot.rename(self._host.var.root)

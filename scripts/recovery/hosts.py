@@ -12,7 +12,14 @@ from cluster.hosts.files import CA_CERTIFICATE_FILE
 from docservice.client import Client
 from kvnode.security.tokens import Scope
 from kvnode.views import routes
-from scripts.stage.cluster import ClusterError, LocalCluster, complete_lines, wait_until
+from scripts.stage.cluster import (
+    Answer,
+    ClusterError,
+    LocalCluster,
+    call,
+    complete_lines,
+    wait_until,
+)
 from scripts.stage.processes import kill_all_under
 
 _START_TIMEOUT_S: Final = 180.0
@@ -66,6 +73,9 @@ class Hosts(LocalCluster):
             self.stele("up", "--secure", *self.up_options)
             self.stele("backup", "new-key", str(self.var.backup_key_file))
         self.use_credentials()
+        self.follow(target)
+
+    def follow(self, target: str) -> None:
         follow = self.command("backup", target, "--follow", f"--interval={_INTERVAL_S}")
         self.launch("follower", follow)
 
@@ -77,6 +87,10 @@ class Hosts(LocalCluster):
     def client(self, token: str, region: str = "a") -> Client:
         authority = self.credentials / CA_CERTIFICATE_FILE
         return Client(self.http_urls, region=region, token=token, ca=authority)
+
+    def get(self, node: str, path: str, token: str) -> Answer:
+        headers = {"Authorization": f"Bearer {token}"}
+        return call("GET", self.http_url(node) + path, headers=headers, tls=self._tls)
 
     def followed_backup(self, node: str) -> dict[str, Any]:
         return self.view(node, "backup/follower")

@@ -73,9 +73,9 @@ class Hosts(LocalCluster):
             self.stele("up", "--secure", *self.up_options)
             self.stele("backup", "new-key", str(self.var.backup_key_file))
         self.use_credentials()
-        self.follow(target)
+        self.launch_follower(target)
 
-    def follow(self, target: str) -> None:
+    def launch_follower(self, target: str) -> None:
         follow = self.command("backup", target, "--follow", f"--interval={_INTERVAL_S}")
         self.launch("follower", follow)
 

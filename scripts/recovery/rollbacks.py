@@ -161,7 +161,7 @@ class _Site:
         # The nodes inherit the variable from their new supervisor.
         os.environ[STARTUP_WAIT_VARIABLE] = str(2 * _TIMEOUT_S * waits)
         self._hosts.start_in_background(*self._hosts.nodes)
-        self._hosts.follow(self._target)
+        self._hosts.launch_follower(self._target)
 
     def _watch_until_closed(self, witnesses: Witnesses) -> float:
         """Request the erased person from all nodes in turn, and return for how long that worked."""

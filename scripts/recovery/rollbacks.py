@@ -18,7 +18,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http import HTTPStatus
 from itertools import cycle, islice
 from math import inf
@@ -31,7 +31,7 @@ from typing import Annotated, Final
 import typer
 
 from cluster.errors import CommandError
-from docservice.client.errors import SteleError
+from docservice.client.errors import SteleError, TakeOutcomeUnknown
 from kvnode.process import STARTUP_WAIT_VARIABLE
 from kvnode.views.nodes import BEHIND_BACKUP_REASON
 from scripts.command import run
@@ -230,8 +230,15 @@ class _Site:
     @contextmanager
     def _load(self) -> Iterator[None]:
         stopped = Event()
+
+        def keep_running() -> None:
+            while not stopped.is_set():
+                # A kill may interrupt a take. The ledger then allows both outcomes.
+                with suppress(TakeOutcomeUnknown):
+                    self._application.run(client, stopped)
+
         with ThreadPoolExecutor(1) as threads, self._hosts.client(self._token) as client:
-            running = threads.submit(self._application.run, client, stopped)
+            running = threads.submit(keep_running)
             try:
                 yield
             finally:

@@ -73,6 +73,8 @@ STATE = {
     keys.ERASURE_ORDER_PREFIX: "Orders wait for the lost disks. The backup has their tombstones.",
     REGISTRY + b"m": "Only a followed backup has a commit number, which its restore adopts.",
     **dict.fromkeys((REGISTRY + b"f", REGISTRY + b"l"), "The follower reports these again."),
+    REGISTRY + b"u": "A restored cluster is another instance than the one that was backed up.",
+    REGISTRY + b"x": "A closure ends with the restore.",
     keys.PURGE_STATE_PREFIX: "A purge mark would hold back the restored documents as stale copies.",
     **rows(
         "QUARANTINE_PREFIX IDEMPOTENCY_CONFLICT_PREFIX",

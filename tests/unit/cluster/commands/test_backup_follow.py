@@ -17,6 +17,8 @@ from tests.support.commands import stele
         ("b --follow --interval 0", "out of range"),
         ("b --follow --interval nan", "out of range"),
         ("b --follow --unfollow", "on its own"),
+        ("b --accept-loss", "on its own"),
+        ("--accept-loss --unfollow", "on its own"),
     ],
 )
 def test_invalid_options_are_rejected(arguments, message, capsys, tmp_path, monkeypatch):

@@ -159,22 +159,22 @@ def check_cluster_health(
     if nodes is None:
         extra_findings = [*_findings_of_full_check(cluster, views)] if full else []
         findings = survey.collect_findings(cluster, views, edge, extra_findings)
-        if call.var.helm_release and _lacks_unreported_backup(views, findings):
-            findings.append(make_finding("no-backup", "documents", kind=""))
+        if call.var.helm_release and _lacks_backup(views):
+            findings = [finding for finding in findings if finding.code != "no-backup"]
+            findings.append(make_finding("no-backup", "documents", kind="chart"))
         return HealthSnapshot(views, edge, findings, roster.without_address)
     findings = diagnose_node_subset(views, [edge.problem] if edge and edge.problem else [])
     return HealthSnapshot(views, edge, findings, roster.without_address, is_subset=True)
 
 
-def _lacks_unreported_backup(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
+def _lacks_backup(views: Sequence[NodeView]) -> bool:
     """A release of the chart is meant for production, so it needs a backup from the start."""
     statuses = [view.status for view in views if view.status]
     has_backup = any(
         isinstance(status.backup_age_s, float) or status.followed_backup.complete_to_ms
         for status in statuses
     )
-    is_reported = any(finding.code == "no-backup" for finding in findings)
-    return bool(statuses) and not has_backup and not is_reported
+    return bool(statuses) and not has_backup
 
 
 def _findings_of_full_check(cluster: Cluster, views: Sequence[NodeView]) -> Iterator[Finding]:

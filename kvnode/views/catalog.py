@@ -10,7 +10,7 @@ and run ``make reference`` to update docs/troubleshooting.md.
 from collections.abc import Mapping
 from typing import Final, Literal
 
-from kvnode.views.pasting import copy_node_file_command, ssh_command
+from kvnode.views.pasting import advice_for_unknown_host, copy_node_file_command, ssh_command
 from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import (
     FindingType,
@@ -160,7 +160,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             symptom=lambda v: (
                 f"cannot be reached: the host name {format_values(v['host'])} does not resolve"
             ),
-            advice="add the name to DNS or /etc/hosts",
+            advice=lambda v: advice_for_unknown_host(first_value(v["host"])),
             cause="The name lookup failed on the machine that runs `stele`.",
         ),
         "no-route": FindingType(
@@ -1281,6 +1281,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "take a backup with `stele backup DIRECTORY`; to keep it seconds behind, see "
                 '"Following" in docs/backup.md'
             ),
+            advice_by_kind={
+                "chart": (
+                    "take a backup with `stele backup DIRECTORY`; to keep it up to date, see "
+                    '"Back up and restore" in docs/kubernetes.md'
+                ),
+            },
             cause="The cluster holds documents, is secure or keeps a single copy, and no node "
             "knows of a backup.",
         ),
@@ -1453,8 +1459,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice_by_kind={
                 "unresponsive": lambda v: (
-                    f"bring back or replace {format_values(v['slowest'])}; the other nodes send "
-                    "their writes without it"
+                    f"bring back {format_values(v['slowest'])}; the other nodes send their writes "
+                    "without it"
                 ),
             },
             cause=(

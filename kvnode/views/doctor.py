@@ -42,6 +42,7 @@ from kvnode.views.follower import BACKUP_LAG_WARNING_S, least_lagging
 from kvnode.views.formatting import format_count
 from kvnode.views.layout import LayoutView, count_moved_replicas, max_copies_per_zone
 from kvnode.views.nodes import NodeStatus
+from kvnode.views.outages import mark_brief_outages
 from kvnode.views.rejections import classify_rejection
 
 #: The replicas of each partition of a region.
@@ -140,6 +141,7 @@ def diagnose(
         *_backup_findings(settings, views),
         *_backup_encryption_findings(views, is_secure=settings.secure),
     ]
+    findings = list(mark_brief_outages(findings, views))
     return _sort_by_severity([*findings, *_suspected_peer_findings(views, findings)])
 
 

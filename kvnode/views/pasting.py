@@ -129,6 +129,15 @@ def copy_node_file_command(file: str, host: str) -> str:
     return f"scp {source} {_scp_target(host)}:{DEFAULT_NODE_FILE_PATH}"
 
 
+def advice_for_unknown_host(host: str) -> str:
+    if (pod := _Pod.from_host(host)) is None:
+        return "add the name to DNS or /etc/hosts"
+    return (
+        f"a pod has no name until it runs, and {pod.release.kubectl(f'describe pod {pod.name}')} "
+        f"shows why it does not; if its volume is lost, see {cite_runbook('Recover from failures')}"
+    )
+
+
 def copy_to_home_command(files: Sequence[str], host: str) -> str:
     """Return the command that copies files into root's home on a host."""
     return f"scp {shlex.join(files)} {_scp_target(host)}:"

@@ -20,6 +20,7 @@ from kvnode.views.doctor import (
 from kvnode.views.findings import Severity, describe_finding, make_finding
 from kvnode.views.follower import FollowedBackupView
 from kvnode.views.nodes import DrainState, MemberView, PendingHints, RegionLinkView
+from kvnode.views.outages import BRIEF_OUTAGE_MAX_S
 from kvnode.views.settings import SettingsView, settings_findings
 from tests.support.cluster_views import ALL, SETTINGS, changing, says, silent, sound
 from tests.support.statuses import status_of
@@ -175,8 +176,22 @@ def test_way_out_is_named_once_and_only_while_takes_lack_a_region(fault, blocked
     fault(views)
     found = [one for one in findings(views, TWO) if one.code == "region-blocks-takes"]
     assert [one.values["others"] for one in found] == [blocked] * bool(blocked)
-    for finding in found:
-        assert "`stele region gone b`" in describe_finding(finding).advice
+
+
+@pytest.mark.parametrize("outage_s", [None, 5.0, BRIEF_OUTAGE_MAX_S - 1, BRIEF_OUTAGE_MAX_S])
+def test_nothing_irreversible_is_advised_during_a_brief_outage(outage_s):
+    views = sound(TWO)
+    lost(CUT)(views)
+    if outage_s:
+        says(views, *ALL, disconnected_s_by_peer=dict.fromkeys(("b1", "b2", "b3"), outage_s))
+    says(views, *ALL, fenced_partitions=[0])
+    advice = {one.code: describe_finding(one).advice for one in findings(views, TWO)}
+    for code, command in {
+        "region-lost": "`stele region gone b`",
+        "region-blocks-takes": "`stele region gone b`",
+        "copies-silent": "`stele trust a",
+    }.items():
+        assert (command in advice[code]) == (outage_s == BRIEF_OUTAGE_MAX_S)
 
 
 @pytest.mark.parametrize(
@@ -633,6 +648,6 @@ def test_node_that_is_down_is_not_claimed_to_have_stopped_replication():
     (behind,) = (found for found in findings(views, TWO) if found.code == "region-behind")
     assert str(describe_finding(behind)) == (
         "region a may lack writes from region b, because b2 has not confirmed for 45 s that all "
-        "its own writes have arrived; bring back or replace b2; the other nodes send their writes "
+        "its own writes have arrived; bring back b2; the other nodes send their writes "
         "without it"
     )

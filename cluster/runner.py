@@ -14,8 +14,8 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Literal
 
@@ -61,19 +61,19 @@ class Service:
         self.is_controlled_by_root = False
         self._shell: subprocess.Popen[str] | None = None
 
-    def keep_control(self) -> subprocess.Popen[str]:
-        """Start the shell of rule 3, unless it runs. It exits with this process."""
-        if self._shell is None:
-            self.is_controlled_by_root = os.geteuid() == 0
-            self._shell = subprocess.Popen(  # noqa: S603 (a constant)
-                ["/bin/sh", "-c", _CONTROL_SCRIPT],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                text=True,
-                errors="replace",
-                start_new_session=True,
-            )
-        return self._shell
+    @contextmanager
+    def under_control(self) -> Iterator[None]:
+        """Run the shell of rule 3, which the other methods need."""
+        self.is_controlled_by_root = os.geteuid() == 0
+        with subprocess.Popen(  # noqa: S603 (a constant)
+            ["/bin/sh", "-c", _CONTROL_SCRIPT],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            start_new_session=True,
+        ) as self._shell:
+            yield
 
     def is_started(self) -> bool:
         """Return whether the service runs, or systemd is about to restart it."""
@@ -96,7 +96,8 @@ class Service:
 
     def _request(self, request: _Request) -> str:
         """Return the output of a request. The unit's own timeouts limit the wait."""
-        shell, output, code = self.keep_control(), "", "unknown"
+        shell, output, code = self._shell, "", "unknown"
+        assert shell is not None
         assert shell.stdin is not None
         assert shell.stdout is not None
         print(request, file=shell.stdin, flush=True)

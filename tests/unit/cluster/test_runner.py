@@ -1,0 +1,97 @@
+"""Commands go through the service that runs a directory. ``make incidents`` uses a real one."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from cluster import runner
+from cluster.commands.units import serve_unit_text
+from cluster.directory import ClusterDirectory
+from tests.support.clusters import typed
+
+_SYSTEMCTL = """#!/bin/sh
+cd "$(dirname "$0")"
+case "$*" in
+  *ActiveState*) echo active ;;
+  *MainPID*) echo 0 ;;
+  *) [ ! -e denied ] || { echo "Access denied"; exit 1; }; echo "$2" >> requests ;;
+esac
+"""
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """A host whose service runs the empty directory ``data``, and exits at each start."""
+    (tmp_path / "data").mkdir()
+    for name, text in {"systemctl": _SYSTEMCTL, "journalctl": "#!/bin/sh\necho no key"}.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+    unit = serve_unit_text("stele", Path("/srv/DATA"), "/mnt/my backup", ["--interval=9"])
+    (tmp_path / "unit").write_text(unit.replace("/srv/DATA", str(tmp_path / "data")))
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(runner, "SERVICE_FILE", tmp_path / "unit")
+    monkeypatch.setattr(runner, "SYSTEMD_DIRECTORY", tmp_path)
+    return tmp_path
+
+
+def stele(host, *words):
+    code, out, err = typed([*words, "--cluster", "data"], host)
+    requests = host / "requests"
+    return code, out + err, requests.read_text().split() if requests.exists() else []
+
+
+def test_only_the_directory_that_the_unit_names_has_a_service(host, monkeypatch):
+    (host / "link").symlink_to("data")
+    assert ClusterDirectory(host / "link").served_backup == "/mnt/my backup"
+    assert ClusterDirectory(host / "other").service is None
+    monkeypatch.setattr(runner, "SYSTEMD_DIRECTORY", host / "no systemd")
+    assert ClusterDirectory(host / "data").service is None
+
+
+def test_advice_names_the_backup_of_the_service(host):
+    rewritten = ClusterDirectory(host / "data").rewrite_command("stele restore BACKUP")
+    assert "restore '/mnt/my backup' --cluster" in rewritten
+
+
+def test_up_starts_the_service_instead_of_creating_a_cluster(host):
+    code, output, requests = stele(host, "up")
+    assert (code, requests) == (1, ["start"])
+    assert "no key" in output
+    assert not any((host / "data").iterdir())
+
+
+def test_up_rejects_options_that_the_service_would_ignore(host):
+    code, output, requests = stele(host, "up", "--nodes=3")
+    assert (code, requests) == (1, [])
+    assert "Omit the options" in output
+
+
+def test_down_stops_the_service_or_says_why_it_cannot(host):
+    assert stele(host, "down")[::2] == (0, ["stop"])
+    (host / "denied").touch()
+    code, output, _ = stele(host, "down")
+    assert code == 1
+    assert "Access denied" in output
+
+
+def test_directory_that_waits_for_its_restore_is_not_advised_another_cluster(host):
+    assert "journalctl -u stele" in stele(host, "status")[1]
+    (host / "unit").unlink()
+    assert "stele up" in stele(host, "status")[1]
+    (host / "data/recovery.key").touch()
+    advice = stele(host, "status")[1]
+    assert "stele serve --backup TARGET" in advice
+    assert "stele up" not in advice
+
+
+@pytest.mark.parametrize("record", ["[", '["--backup", "`x`"]', '["\\n"]', "[1]"])
+def test_invalid_record_of_the_options_is_ignored(tmp_path, record):
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run/serve-options").write_text(record)
+    assert "stele up" in ClusterDirectory(tmp_path).rewrite_command("stele up")
+
+
+def test_rehearsal_keeps_no_backup():
+    assert runner.find_backup(["--backup=a=b"]) == "a=b"
+    assert runner.find_backup(["--backup", "b", "--rehearse"]) is None

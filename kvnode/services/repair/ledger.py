@@ -332,3 +332,6 @@ class RepairLedger(ServiceBase):
     def _unfence(self, partition: int) -> None:
         self._rebuild_results_by_partition.pop(partition, None)
         self._states.set_fenced(partition, False)
+        # A probation waits for repairs with the other replicas, so a lone node needs none.
+        if partition in self._states.probation and [*self._rings.nodes] == [self._node]:
+            self._states.probation.end(partition)

@@ -69,6 +69,7 @@ class FirstHost:
         checks.check_node(served, own, is_started=is_started)
         if served.backup and is_url(served.backup):
             yield from _s3_credentials()
+        yield from changes.service_directory(self.cluster)
         is_new = own is None or old is None or once.is_restore
         # An upgrade needs no target, which may be down.
         if served.backup and (is_new or (old and old.backup != served.backup)):
@@ -78,10 +79,10 @@ class FirstHost:
             if not is_url(served.backup):
                 path = Path(served.backup)
                 if manifest:
-                    yield from changes.restored_backup(path, may_be_in_use=own is None)
+                    empty = None if own else ClusterDirectory(self.cluster)
+                    yield from changes.restored_backup(path, empty, alone=once.alone)
                 elif not service_can_access(path, os.W_OK):
                     yield from changes.service_directory(path)
-        yield from changes.service_directory(self.cluster)
         if is_new or (old and old.config != served.config):
             summary = f"{'restore' if once.key_file else 'prepare'} {self.cluster}"
             yield Change(summary, partial(self._prepare, is_started=is_started))

@@ -18,7 +18,15 @@ from cluster.commands import serve_peers
 from cluster.commands.like import partitioning_of
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError, explain_write_errors
-from cluster.local import credentials, first_host, first_start, foreground, restoring, writer_id
+from cluster.local import (
+    credentials,
+    first_host,
+    first_start,
+    foreground,
+    refused_backup,
+    restoring,
+    writer_id,
+)
 from cluster.local.foreground import ServeOptions
 from cluster.terminal import print_stderr
 from kvnode.storage.restore_marker import mark_as_outdated
@@ -57,6 +65,11 @@ class DirectoryHost:
     def inherits_ca(self) -> bool:
         return self._options.ca_key is not None
 
+    @property
+    def refused_backup_id(self) -> str:
+        with explain_write_errors(self._var.root, "fix that, and run the same command"):
+            return refused_backup.read_refused_backup_id(self._var)
+
     def open_target(self, target: str) -> Storage:
         if not self.has_data:
             return storage_at(target, self._keys or startup.read_own_keys(self._var))
@@ -92,16 +105,17 @@ class DirectoryHost:
         self._set_up_keys()
         self._warn_of_shared_disk(storage)
 
-    def rejoin_peers(self, storage: Storage, manifest: Manifest | None) -> bool:
+    def find_peers(self, storage: Storage, manifest: Manifest | None) -> list[NodeSettings]:
+        peers = serve_peers.find_running_nodes(storage, manifest, self._options) if manifest else []
+        if self._options.advertise and not peers:
+            raise UsageError(f"{storage} has no other hosts to rejoin. Omit --advertise.")
+        return peers
+
+    def rejoin(self, storage: Storage, manifest: Manifest, peers: list[NodeSettings]) -> None:
         var, options = self._var, self._options
-        if not (manifest and (peers := serve_peers.find_running_nodes(storage, manifest, options))):
-            if options.advertise:
-                raise UsageError(f"{storage} has no other hosts to rejoin. Omit --advertise.")
-            return False
         how = startup.require_identity(var, storage, manifest), self._ca_key_file, options
         serve_peers.replace_first_host(var, storage, manifest, peers, *how)
         self.open_cluster()
-        return True
 
     def plan_cluster(self, storage: Storage, manifest: Manifest) -> None:
         var, file = self._var, self._ca_key_file
@@ -139,6 +153,9 @@ class DirectoryHost:
 
     def save_writer_id(self, writer: str) -> None:
         writer_id.save_writer_id(self._var, writer)
+
+    def save_refused_backup_id(self, backup_id: str) -> None:
+        refused_backup.save_refused_backup_id(self._var, backup_id)
 
     @contextmanager
     def node_for_restore(self) -> Iterator[Cluster]:

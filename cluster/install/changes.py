@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 from cluster.backup.format.manifest import MANIFEST_FILE, read_manifest
 from cluster.backup.locations import storage_at
 from cluster.backup.restore import takeover
+from cluster.backup.restore.refusals import describe_earlier_refusal
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.install.users import (
     SERVICE_USER,
@@ -26,6 +28,7 @@ from cluster.install.users import (
     service_can_access,
     service_user,
 )
+from cluster.local.refused_backup import read_refused_backup_id, save_refused_backup_id
 from cluster.terminal import print_stderr
 from kvnode.storage.disk import replace_file, sync_directory
 
@@ -103,8 +106,15 @@ def service_directory(path: Path) -> Iterator[Change]:
         yield Change(f"give {path} to the user {SERVICE_USER}", apply)
 
 
-def restored_backup(path: Path, *, may_be_in_use: bool) -> Iterator[Change]:
-    """Hand a backup over to the service, whose user may have had another id on the old host."""
+def restored_backup(
+    path: Path, empty: ClusterDirectory | None, *, alone: bool = False
+) -> Iterator[Change]:
+    """Hand a backup over to the service, whose user may have had another id on the old host.
+
+    Args:
+        empty: The service's directory if that has no cluster, so the old host may still run.
+        alone: Whether the operator states that it does not.
+    """
 
     def is_usable() -> bool:
         is_writable = service_can_access(path, os.R_OK | os.W_OK | os.X_OK)
@@ -113,8 +123,8 @@ def restored_backup(path: Path, *, may_be_in_use: bool) -> Iterator[Change]:
     def apply() -> None:
         if is_usable():
             return
-        if may_be_in_use:
-            _require_no_follower(path)
+        if empty:
+            _require_no_follower(path, empty, alone=alone)
             print_stderr(
                 f"stele: the old host had another user id, so it can no longer read {path}, and "
                 "would not notice that it was replaced. Make sure that it stays off."
@@ -131,12 +141,23 @@ def restored_backup(path: Path, *, may_be_in_use: bool) -> Iterator[Change]:
         yield Change(f"give the files in {path} to the user {SERVICE_USER}", apply)
 
 
-def _require_no_follower(path: Path) -> None:
+def _require_no_follower(path: Path, var: ClusterDirectory, *, alone: bool) -> None:
     """A follower that had lost its access could not respond to the restore's own check."""
     storage = storage_at(path)
     with acting_as(owner_of(path)):
-        if (manifest := read_manifest(storage)) and manifest.following:
+        manifest = read_manifest(storage)
+    if not (manifest and manifest.following):
+        return
+    with acting_as(service_user()):
+        if read_refused_backup_id(var) == manifest.following.id and not alone:
+            raise CommandError(describe_earlier_refusal(str(var.root), str(path)))
+    try:
+        with acting_as(owner_of(path)):
             takeover.wait_for_silence(storage, takeover.knock(storage, manifest))
+    except takeover.BackupInUse:
+        with acting_as(service_user()):
+            save_refused_backup_id(var, manifest.following.id)
+        raise
 
 
 def file(path: Path, text: str) -> Iterator[Change]:

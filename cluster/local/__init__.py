@@ -6,6 +6,7 @@
     first_host.py   starts that node once it has peers
     served.py       starts and stops that node for other commands, through its service
     writer_id.py    the id by which that backup knows the directory
+    refused_backup.py  the backup on which a start has met a live host
     preparation.py  creates a cluster, and checks that its nodes can start
     first_start.py  corrects the settings of a cluster whose first start has failed
     owner.py        makes root become the user of a service's directory

@@ -85,6 +85,8 @@ def reject_installations(setting: Setting) -> None:
     story.take_service_uid(host)
     printed = host.run(f"{_PROGRAM} {restore} --backup-key recovery.key", exit_code=1)
     expect("its cluster still runs" in printed, f"the restore finds the old host:\n{printed}")
+    printed = host.run(f"{_PROGRAM} {restore} --backup-key recovery.key", exit_code=1)
+    expect("an earlier start" in printed, f"the restore stays refused:\n{printed}")
     host.run("test ! -e /etc/systemd/system/stele.service")
     setting.check_application("rejected restore")
 

@@ -222,7 +222,7 @@ def test_the_saved_files_bring_a_lost_first_host_back(grown, monkeypatch):
     assert "before its cluster got more hosts" in grown.rejection("snapshot", *SERVE)
     assert "still runs on a2, a3" in prepare(*SAVED[:2], exit_code=2)
     assert "Stop them first" in prepare(*SAVED, "--alone", exit_code=2)
-    assert not grown.var.root.exists()
+    assert not grown.var.has_cluster()
     with monkeypatch.context() as killing:
         killing.setattr(ClusterDirectory, "mark_as_grown", lambda _: sys.exit(137))
         prepare(*SAVED, exit_code=137)

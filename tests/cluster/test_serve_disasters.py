@@ -12,6 +12,7 @@ from cluster.backup.restore import takeover
 from cluster.directory import ClusterDirectory
 from cluster.local import foreground
 from cluster.local.writer_id import read_writer_id
+from kvnode.storage.restore_marker import mark_as_outdated
 from scripts.stage.cluster import wait_until
 from tests.cluster.served import PATIENT, WITHIN_S, Served
 from tests.support.backups import stored_files
@@ -91,12 +92,23 @@ def test_running_host_catches_up_once_its_target_is_back(host):
     assert read_manifest(host.root / "backup").documents == 3
 
 
+def test_outdated_host_waits_for_its_share(host):
+    roll_back(host)
+    mark_as_outdated(host.root / "var/nodes/a1")
+    (host.root / "backup").rename(host.root / "unmounted")
+    assert "is mounted" in host.stele("serve", *BACKUP, exit_code=2)
+    (host.root / "unmounted").rename(host.root / "backup")
+    prepare(host, *BACKUP)
+
+
 def test_corrupt_database_is_kept_aside_and_restored(host):
     for path in (host.root / "var/nodes/a1").glob("MANIFEST-*"):
         path.write_bytes(bytes(path.stat().st_size))
     prepare(host, *BACKUP)
     assert any((host.root / "var/nodes/a1").glob("damaged-*/MANIFEST-*"))
     host.start(*BACKUP)
+    assert "probation" not in host.stele("doctor")
+    host.stele("put", "--key", "at once", content=b"needs an election")
     check_current(host)
 
 
@@ -144,6 +156,8 @@ def test_heir_keeps_the_saved_ca_and_the_old_host_stays_stopped(host):
         assert "--as-is" in host.stele("serve", "old", *options, exit_code=2)
     prepare(host, "old", "--as-is")
     prepare(host, "old", *BACKUP)
+    host.start("old", "--backup", "new", "--take-over")
+    assert read_manifest(host.root / "new").documents == 2
 
 
 def test_ca_key_from_before_another_restore_is_rejected(host):
@@ -158,7 +172,7 @@ def test_only_a_rehearsal_runs_beside_a_live_host(host, monkeypatch, tmp_path):
     monkeypatch.setattr(takeover, "knock_wait_s", lambda _: WITHIN_S)
     trial = "serve", "trial", "--port", str(host.port), *RESTORE
     assert "--rehearse" in host.stele(*trial, exit_code=1)
-    assert not (tmp_path / "trial").exists()
+    assert not ClusterDirectory(tmp_path / "trial").has_cluster()
     host.process.send_signal(signal.SIGTERM)
     assert host.process.wait(WITHIN_S) == 0
 
@@ -171,6 +185,53 @@ def test_only_a_rehearsal_runs_beside_a_live_host(host, monkeypatch, tmp_path):
     assert host.stop() == 0
     assert "is a rehearsal" in host.stele("serve", *BACKUP, exit_code=2)
     assert stored_files(tmp_path / "backup") == before
+
+    again = *RESTORE, "--rehearse"
+    assert "was not tested" in host.stele("serve", *again, "--prepare-only", exit_code=2)
+    host.start(*again)
+    assert "was not tested" in host.errors
+    assert host.stop() == 0
+    prepare(host, "--backup", "new", "--as-is")
+    # The refused directory counts as empty.
+    assert "is prepared" in host.stele(*trial, "--rehearse", "--prepare-only")
+
+
+@pytest.mark.parametrize(("directory", "options"), [("new", RESTORE), ("snapshot", BACKUP)])
+def test_start_that_met_a_live_host_stays_refused_until_it_is_confirmed(
+    host, monkeypatch, directory, options
+):
+    def respond_to_knock(storage, _):
+        raise takeover.BackupInUse(storage)
+
+    command = "serve", directory, *options, *["--port", str(host.port)] * (directory == "new")
+    with monkeypatch.context() as live:
+        live.setattr(takeover, "wait_for_silence", respond_to_knock)
+        assert "add --alone" in host.stele(*command, exit_code=1)
+    before = stored_files(host.root / "backup")
+    assert "add --alone" in host.stele(*command, exit_code=1)
+    assert stored_files(host.root / "backup") == before
+    assert "is prepared" in host.stele(*command, "--alone", "--prepare-only")
+    shutil.rmtree(host.root / "var")
+    (host.root / directory).rename(host.root / "var")
+    host.start(*BACKUP)
+    check_current(host)
+
+
+def test_host_keeps_its_documents_if_it_starts_with_the_backup_that_it_left(host):
+    roll_back(host)
+    host.start("--backup", "new", "--as-is", "--take-over")
+    assert host.stop() == 0
+    host.spawn(*BACKUP)
+    wait_until(lambda: "follower.warned" in host.errors, WITHIN_S)
+    assert "Pass the location of that other backup" in host.errors
+    assert "To return to this one" in host.errors
+    assert host.stele("get", "--key", "erased").strip() == "erased"
+
+    host.stele("restore", "backup")
+    assert host.stop() == 0
+    host.start(*BACKUP, "--take-over")
+    assert "is not up to date" not in host.errors
+    check_current(host)
 
 
 def test_salvage_of_a_rolled_back_host_keeps_the_erased_person_away(host):

@@ -11,6 +11,11 @@ Rules
 4. A replaced host never catches up, because two hosts would then serve.
 5. An empty directory becomes a new cluster only if the target has no backup.
 6. ``--as-is`` overrides every refusal of a directory that has a complete database.
+7. A start that has met a live host restores nothing from that backup until an operator confirms it
+   with ``--alone``. A supervisor's retries would take the backup during that host's next reboot.
+8. A host never catches up with a backup that it has left (``cluster.backup.writer.lineage``).
+9. An earlier rehearsal proves nothing about the backup. It may serve again, with a warning, but a
+   command that only reports the result of the rehearsal fails.
 """
 
 from collections.abc import Mapping
@@ -58,6 +63,10 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True):
     as_is: bool = False
     rehearse: bool = False
     salvage: bool = False
+    #: Whether the command exits instead of serving.
+    prepare_only: bool = False
+    #: Whether an operator states that no other host uses the backup (rule 7).
+    alone: bool = False
 
 
 class Action(Enum):
@@ -81,11 +90,14 @@ class Reason(Enum):
     CORRUPT = auto()
     REPLACED = auto()
     DISPUTED = auto()
+    LEFT = auto()
+    IN_USE = auto()
     NO_MANIFEST = auto()
     FOREIGN = auto()
     DAMAGED = auto()
     IS_REHEARSAL = auto()
     IS_NO_REHEARSAL = auto()
+    EARLIER_REHEARSAL = auto()
 
 
 class Decision(NamedTuple):
@@ -100,12 +112,14 @@ def decide(
     backup: Manifest | NoManifest,
     wishes: Wishes,
     *,
+    refused_backup_id: str = "",
     has_damaged_files: bool = False,
 ) -> Decision:
     """Apply the module's rules.
 
     Args:
         directory: None if it is empty.
+        refused_backup_id: The backup on which an earlier start has met a live host, or "".
         has_damaged_files: Finding that out reads the whole backup. So callers verify the files only
             if the decision needs them, and then decide again.
     """
@@ -115,11 +129,20 @@ def decide(
             return Decision(Action.REFUSE, reason)
     if directory is None or directory.has_unfinished_restore:
         decision = _decide_without_data(directory, backup, wishes)
-    elif wishes.as_is or wishes.rehearse:
+    elif wishes.rehearse:
+        action = Action.REFUSE if wishes.prepare_only else Action.SERVE
+        decision = Decision(action, Reason.EARLIER_REHEARSAL)
+    elif wishes.as_is:
         decision = Decision(Action.SERVE)
     else:
         decision = _decide_with_data(directory, backup)
-    if has_damaged_files and decision.action in (Action.CATCH_UP, Action.RESTORE):
+    if decision.action not in (Action.CATCH_UP, Action.RESTORE):
+        return decision
+    assert isinstance(backup, Manifest)
+    is_in_use = backup.following is not None and backup.following.id == refused_backup_id
+    if is_in_use and not (wishes.alone or wishes.rehearse):
+        return Decision(Action.REFUSE, Reason.IN_USE)
+    if has_damaged_files:
         return Decision(Action.RESTORE if wishes.salvage else Action.REFUSE, Reason.DAMAGED)
     return decision
 
@@ -158,9 +181,8 @@ def _decide_with_data(directory: Directory, backup: Manifest | NoManifest) -> De
     # A catch-up ends with the backup's commit number, and only then removes the marker.
     if directory.is_marked_outdated and backup.following and commit == backup.following.commit:
         return Decision(Action.CATCH_UP, Reason.ROLLED_BACK)
-    return Decision(
-        without_proof, Reason.DISPUTED if standing is Standing.DISPUTED else Reason.NONE
-    )
+    doubts = {Standing.DISPUTED: Reason.DISPUTED, Standing.LEFT: Reason.LEFT}
+    return Decision(without_proof, doubts.get(standing, Reason.NONE))
 
 
 def _decide_after_rollback(directory: Directory, backup: Manifest) -> Decision:

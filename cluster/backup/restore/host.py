@@ -12,6 +12,7 @@ from cluster.backup.format.manifest import Manifest
 from cluster.backup.restore.decision import Directory
 from cluster.backup.restore.evidence import Probe
 from cluster.backup.storage.backends import Storage
+from kvnode.topology.settings import NodeSettings
 
 
 class Host(Protocol):
@@ -24,6 +25,10 @@ class Host(Protocol):
     @property
     def inherits_ca(self) -> bool:
         """Whether applications would accept both this host and the one that it replaces."""
+
+    @property
+    def refused_backup_id(self) -> str:
+        """The backup on which an earlier start has met a live host, or ""."""
 
     # Evidence
 
@@ -39,6 +44,9 @@ class Host(Protocol):
     def read_database(self, files: Directory, manifest: Manifest | None) -> Directory | None:
         """Add what the stopped node's database shows. Returns None if it cannot be read now."""
 
+    def find_peers(self, storage: Storage, manifest: Manifest | None) -> list[NodeSettings]:
+        """Return the nodes that still run, if the backup is that of several."""
+
     # Each start calls one of these, which reserve the node for this process.
 
     def open_cluster(self) -> None:
@@ -47,8 +55,8 @@ class Host(Protocol):
     def create_cluster(self, storage: Storage) -> None:
         """Create an empty cluster, for a target that has no backup."""
 
-    def rejoin_peers(self, storage: Storage, manifest: Manifest | None) -> bool:
-        """Replace the first host of a backup's nodes if others still run. Returns whether so."""
+    def rejoin(self, storage: Storage, manifest: Manifest, peers: list[NodeSettings]) -> None:
+        """Replace the first host of a cluster whose other nodes still run."""
 
     def create_planned_cluster(self) -> None:
         """Create the cluster of ``plan_cluster``, unless an interrupted restore has done so."""
@@ -66,6 +74,9 @@ class Host(Protocol):
 
     def save_writer_id(self, writer: str) -> None:
         """Give the directory the id with which its follower signs. Raises OSError."""
+
+    def save_refused_backup_id(self, backup_id: str) -> None:
+        """Store ``refused_backup_id``, even in an empty directory. Raises OSError."""
 
     def node_for_restore(self) -> AbstractContextManager[Cluster]:
         """Run the node without clients. It may serve afterwards, unless the block raises."""

@@ -19,10 +19,15 @@ def build_refusal(
     host: Host, target: str, reason: Reason, manifest: Manifest | None, problem: str
 ) -> CommandError:
     """Return the error for a refusal. ``problem`` is the reason why there is no manifest."""
-    if reason is Reason.IS_REHEARSAL:
+    if reason is Reason.IN_USE:
+        return CommandError(describe_earlier_refusal(str(host), target) + describe_override(host))
+    if reason is Reason.EARLIER_REHEARSAL:
+        message = f"{_describe_earlier_rehearsal(host, target)}."
+    elif reason is Reason.IS_REHEARSAL:
         message = (
-            f"{host} is a rehearsal, so it must not write to a backup. Add --rehearse, or "
-            "restore into an empty directory. To back it up to a new location, add --as-is."
+            f"{host} is a rehearsal, so it must not write to a backup. Restore into an empty "
+            "directory, or add --rehearse to serve it again. To keep it with a new location for "
+            "--backup, add --as-is to every start."
         )
     elif reason is Reason.IS_NO_REHEARSAL:
         message = f"{host} has a cluster. Rehearse in an empty directory, or omit --rehearse."
@@ -47,6 +52,14 @@ def build_refusal(
     return UsageError(message)
 
 
+def describe_earlier_refusal(directory: str, target: str) -> str:
+    return (
+        f"an earlier start has found that the cluster of {target} still runs on another host, so "
+        f"{directory} does not take its place. That host may only be rebooting. If it is off for "
+        "good, add --alone."
+    )
+
+
 def describe_override(host: Host) -> str:
     """Return the end of an error that has kept an outdated directory from catching up."""
     if not host.has_data:
@@ -61,6 +74,13 @@ def describe_doubt(
     host: Host, target: str, reason: Reason, directory: Directory, problem: str
 ) -> str:
     """Return the warning for a directory that serves, without its period, or ""."""
+    if reason is Reason.EARLIER_REHEARSAL:
+        return _describe_earlier_rehearsal(host, target)
+    if reason is Reason.LEFT:
+        return (
+            f"{host} has left {target} for another backup, so it keeps its documents, and is not "
+            "backed up now. Pass the location of that other backup to --backup"
+        )
     if reason is Reason.DISPUTED:
         return (
             f"{target} has changes that {host} lacks, perhaps from another host, so it is not "
@@ -69,3 +89,10 @@ def describe_doubt(
     if reason is Reason.NO_MANIFEST and (directory.followed_id or directory.has_lost_database):
         return f"{host} is checked against its backup once that can be read: {problem}"
     return ""
+
+
+def _describe_earlier_rehearsal(host: Host, target: str) -> str:
+    return (
+        f"{host} has an earlier rehearsal, so nothing was restored, and {target} was not tested. "
+        "To test it, rehearse in an empty directory"
+    )

@@ -10,7 +10,8 @@
 """
 
 import dataclasses
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -19,12 +20,19 @@ from cluster.backup.format.integrity import UnusableBackup
 from cluster.backup.format.manifest import Manifest, read_manifest
 from cluster.backup.format.reading import Backup
 from cluster.backup.restore import refusals, takeover
-from cluster.backup.restore.decision import Action, Directory, NoManifest, Reason, Wishes, decide
+from cluster.backup.restore.decision import (
+    Action,
+    Decision,
+    Directory,
+    NoManifest,
+    Reason,
+    Wishes,
+    decide,
+)
 from cluster.backup.restore.driver import Restored, RestoreOptions, check_restorable, restore
 from cluster.backup.restore.host import Host
 from cluster.backup.restore.salvaging import losses_of
-from cluster.backup.storage.backends import BackupError, Storage
-from cluster.backup.writer.target import TargetChanged
+from cluster.backup.storage.backends import Storage
 from cluster.errors import (
     CommandError,
     UsageError,
@@ -71,10 +79,15 @@ class _Start:
         host, storage = self._host, self._host.open_target(self._target)
         with explain_write_errors(storage, UNREACHABLE_ADVICE):
             manifest = read_manifest(storage, salvage=self._wishes.salvage)
-        if host.rejoin_peers(storage, None if self._wishes.rehearse else manifest):
+        if peers := host.find_peers(storage, None if self._wishes.rehearse else manifest):
+            assert manifest is not None
+            # Unless this host joins them, a retry must not replace them during their next outage.
+            self._keep_refusing(manifest)
+            host.rejoin(storage, manifest, peers)
+            self._stop_refusing()
             return None
         directory = host.read_files()
-        action, reason = decide(directory, manifest or NoManifest.ABSENT, self._wishes)
+        action, reason = self._decide(directory, manifest or NoManifest.ABSENT)
         if action is Action.REFUSE:
             problem = f"{storage} has no backup"
             raise refusals.build_refusal(host, self._target, reason, manifest, problem)
@@ -86,9 +99,10 @@ class _Start:
         assert manifest is not None
         host.plan_cluster(storage, manifest)
         self._report.warn(f"restoring {host} from {storage}")
-        backup = self._require_no_follower(self._verify(directory, storage, manifest))
-        host.create_planned_cluster()
-        return self._restore(backup, (directory and directory.writer) or generate_writer_id())
+        with self._noting_live_host(manifest):
+            backup = self._require_no_follower(self._verify(directory, storage, manifest))
+            host.create_planned_cluster()
+            return self._restore(backup, (directory and directory.writer) or generate_writer_id())
 
     def with_data(self) -> Restoration | None:
         """Serve the directory, unless its backup proves that it is outdated."""
@@ -102,7 +116,7 @@ class _Start:
             problem = f"the database in {host} cannot be read"
             directory, probe = files, replace(probe, manifest=None, problem=problem)
         manifest = probe.manifest
-        action, reason = decide(directory, manifest or probe.absence, self._wishes)
+        action, reason = self._decide(directory, manifest or probe.absence)
         if action is Action.SERVE:
             doubt = refusals.describe_doubt(host, target, reason, directory, probe.problem)
             for warning in filter(None, (probe.warning, doubt)):
@@ -117,17 +131,33 @@ class _Start:
         assert manifest is not None
         self._report.warn(f"{host} {_REASONS_TO_RESTORE[reason]} from {target}")
         try:
-            return self._catch_up(directory, manifest)
+            with self._noting_live_host(manifest):
+                return self._catch_up(directory, manifest)
         except CommandError as error:
             message = f"{error}{refusals.describe_override(host)}"
             raise CommandError(message, error.exit_code) from error
+
+    def _decide(
+        self,
+        directory: Directory | None,
+        backup: Manifest | NoManifest,
+        *,
+        is_damaged: bool = False,
+    ) -> Decision:
+        refused_id = self._host.refused_backup_id
+        return decide(
+            directory,
+            backup,
+            self._wishes,
+            refused_backup_id=refused_id,
+            has_damaged_files=is_damaged,
+        )
 
     def _catch_up(self, directory: Directory, manifest: Manifest) -> Restoration:
         """Bring a directory up to date. It keeps its CA, and so its tokens."""
         host, state = self._host, manifest.following
         backup = self._verify(directory, host.open_target(self._target), manifest)
-        is_damaged = losses_of(backup) is not None
-        action, _ = decide(directory, manifest, self._wishes, has_damaged_files=is_damaged)
+        action, _ = self._decide(directory, manifest, is_damaged=losses_of(backup) is not None)
         backup = self._require_no_follower(backup)
         if action is Action.RESTORE:
             with explain_write_errors(host, "fix that, and run the same command"):
@@ -141,13 +171,14 @@ class _Start:
     def _verify(self, directory: Directory | None, storage: Storage, manifest: Manifest) -> Backup:
         """Return the verified backup, or what is safe of it."""
         backup = Backup(storage, manifest, True)
-        try:
-            return check_restorable(backup, self._options)
-        except UnusableBackup:
-            action, _ = decide(directory, manifest, self._wishes, has_damaged_files=True)
-            if action is Action.REFUSE:
-                raise
-        return check_restorable(backup, replace(self._options, salvage=True))
+        with explain_write_errors(storage, UNREACHABLE_ADVICE):
+            try:
+                return check_restorable(backup, self._options)
+            except UnusableBackup:
+                action, _ = self._decide(directory, manifest, is_damaged=True)
+                if action is Action.REFUSE:
+                    raise
+            return check_restorable(backup, replace(self._options, salvage=True))
 
     def _require_no_follower(self, backup: Backup) -> Backup:
         """Return the backup with the manifest that this check has left."""
@@ -159,14 +190,35 @@ class _Start:
         with (
             translate_keyboard_interrupt(_RESUME_ADVICE),
             explain_write_errors(storage, UNREACHABLE_ADVICE),
+            self._unless_unwritable(),
         ):
-            try:
-                knocked = takeover.knock(storage, backup.manifest)
-            except (OSError, BackupError) as error:
-                self._go_on_without_fence(storage, error)
-                return backup
-            takeover.wait_for_silence(storage, knocked)
-        return dataclasses.replace(backup, manifest=knocked)
+            backup = dataclasses.replace(backup, manifest=takeover.knock(storage, backup.manifest))
+            takeover.wait_for_silence(storage, backup.manifest)
+        self._stop_refusing()
+        return backup
+
+    @contextmanager
+    def _noting_live_host(self, manifest: Manifest) -> Iterator[None]:
+        try:
+            yield
+        except takeover.BackupInUse:
+            self._keep_refusing(manifest)
+            raise
+
+    def _keep_refusing(self, manifest: Manifest) -> None:
+        """Apply rule 7 of the decision to later starts."""
+        try:
+            if manifest.following:
+                self._host.save_refused_backup_id(manifest.following.id)
+        except OSError as error:
+            self._report.warn(
+                f"stele: cannot record in {self._host} that another host uses the backup "
+                f"({error}). Let no service repeat this command, or it may take that host's place."
+            )
+
+    def _stop_refusing(self) -> None:
+        with explain_write_errors(self._host, f"fix that, and {_RESUME_ADVICE}"):
+            self._host.save_refused_backup_id("")
 
     def _restore(self, backup: Backup, writer: str, *, is_same_host: bool = False) -> Restoration:
         host = self._host
@@ -185,19 +237,20 @@ class _Start:
         return Restoration(restored, backup.manifest)
 
     def _claim(self, backup: Backup, writer: str) -> Manifest:
-        try:
-            return takeover.claim(backup.storage, backup.manifest, writer)
-        except (OSError, BackupError) as error:
-            self._go_on_without_fence(backup.storage, error)
-            return backup.manifest
+        storage, manifest = backup.storage, backup.manifest
+        with explain_write_errors(storage, UNREACHABLE_ADVICE), self._unless_unwritable():
+            manifest = takeover.claim(storage, manifest, writer)
+        return manifest
 
-    def _go_on_without_fence(self, storage: Storage, error: Exception) -> None:
+    @contextmanager
+    def _unless_unwritable(self) -> Iterator[None]:
         """A target that is full or read-only must not keep the data from coming back."""
-        if isinstance(error, TargetChanged):
-            raise takeover.BackupInUse(storage) from error
-        problem = f"cannot write to {storage} ({error}), so the old host is not fenced"
-        if self._host.inherits_ca:
-            raise CommandError(
-                f"{problem}, and applications could reach both. Fix that, or omit --ca-key."
-            ) from error
-        self._report.warn(f"stele: {problem}. Make sure that it stays off.")
+        try:
+            yield
+        except takeover.Unwritable as error:
+            problem = f"{error.problem}, so the old host is not fenced"
+            if self._host.inherits_ca:
+                raise CommandError(
+                    f"{problem}, and applications could reach both. Fix that, or omit --ca-key."
+                ) from error
+            self._report.warn(f"stele: {problem}. Make sure that it stays off.")

@@ -8,6 +8,8 @@ Rules
 2. A restored host *claims* the backup before it serves. The old host is then behind and replaced,
    whenever it comes back (``cluster.backup.writer.lineage``, rule 8).
 3. Both steps hold the lock, and change no layer's files. So they work on a damaged backup too.
+4. A restore may go on without these steps only if the target is readable, and keeps rejecting
+   writes. After a mere outage, it would otherwise fence a host that it has never checked for.
 """
 
 import secrets
@@ -18,11 +20,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.backup.format.manifest import Manifest, read_manifest
-from cluster.backup.storage.backends import BackupLocked, Storage
+from cluster.backup.storage.backends import BackupError, BackupLocked, Storage
 from cluster.backup.writer import lineage
 from cluster.backup.writer.following import IDLE_POLL_INTERVAL_S
 from cluster.backup.writer.running import now_ms
-from cluster.backup.writer.target import amend_manifest
+from cluster.backup.writer.target import TargetChanged, amend_manifest
 from cluster.errors import CommandError
 
 #: Three of a follower's default intervals.
@@ -30,6 +32,7 @@ _RESPONSE_WAIT_S: Final = 15.0
 #: The lock of a killed follower lasts for 90 s in S3.
 _LOCK_WAIT_S: Final = 120.0
 _POLL_INTERVAL_S: Final = 1.0
+_WRITE_ATTEMPTS: Final = 3
 
 
 class BackupInUse(CommandError):
@@ -37,14 +40,28 @@ class BackupInUse(CommandError):
 
     def __init__(self, storage: Storage) -> None:
         super().__init__(
-            f"{storage} has changed during the restore, so its cluster still runs. Stop that "
-            "cluster, and run the same command. To test a restore, use an empty directory and "
-            "add --rehearse."
+            f"{storage} has changed during the restore, so its cluster still runs. To take its "
+            "place, stop it for good, and add --alone. To test a restore, use an empty directory "
+            "and add --rehearse."
         )
 
 
+class Unwritable(CommandError):
+    """A target is full or read-only (rule 4)."""
+
+    def __init__(self, storage: Storage, error: Exception) -> None:
+        self.problem = f"cannot write to {storage} ({error})"
+        super().__init__(f"{self.problem}. Fix that, and run the same command.")
+
+
 def require_unchanged(storage: Storage, manifest: Manifest) -> None:
-    if read_manifest(storage) != manifest:
+    """Raise BackupInUse if another host has written the manifest. Raises OSError."""
+    if (stored := read_manifest(storage)) is None:
+        raise CommandError(
+            f"the backup in {storage} has disappeared during the restore. Check that its disk or "
+            "share is mounted, and run the same command."
+        )
+    if stored != manifest:
         raise BackupInUse(storage)
 
 
@@ -84,11 +101,20 @@ def claim(storage: Storage, manifest: Manifest, writer: str) -> Manifest:
 
 def _replace_manifest(storage: Storage, old: Manifest, new: Manifest) -> Manifest:
     deadline_s = time.monotonic() + _LOCK_WAIT_S
+    failure_count = 0
     while time.monotonic() < deadline_s:
         require_unchanged(storage, old)
-        with suppress(BackupLocked), storage.lock():
-            require_unchanged(storage, old)
-            return amend_manifest(storage, old, new)
+        try:
+            with suppress(BackupLocked, TargetChanged), storage.lock():
+                return amend_manifest(storage, old, new)
+        except (OSError, BackupError) as error:
+            # A write may fail although it is stored. That must not look like another host.
+            stored = read_manifest(storage)
+            if stored and stored == replace(new, version=stored.version):
+                return stored
+            failure_count += 1
+            if failure_count == _WRITE_ATTEMPTS:
+                raise Unwritable(storage, error) from error
         time.sleep(_POLL_INTERVAL_S)
     raise CommandError(
         f"{storage} is locked, so another command writes to it. Stop that command and its "

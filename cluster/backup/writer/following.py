@@ -283,6 +283,7 @@ class Follower:
     def _check_lineage(
         self, storage: Storage, found: Manifest | None, state: FollowState, nodes: MarkedNodes
     ) -> None:
+        lineage.check_has_not_left(storage, state, nodes.commit, min(nodes.followed_ids or {""}))
         lineage.check_cluster_is_current(storage, state, nodes.commit)
         if found:
             lineage.check_cluster_knows_backup(storage, found, nodes.client.cluster_info)

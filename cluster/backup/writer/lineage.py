@@ -22,6 +22,8 @@ Rules
    another host has taken the backup over. The id of the *writer* tells the two apart.
 9. Earlier releases record no writer, and let a mere test take over. Only the same CA then shows a
    rollback. Without that proof the host may be the real one, so it keeps serving.
+10. A host that follows another backup has *left* this one, perhaps to undo its erasures. But if the
+    manifest lists that other backup as an earlier one, the host is from before its move here.
 """
 
 import shlex
@@ -69,13 +71,14 @@ class Host(msgspec.Struct, frozen=True):
 
 
 class Standing(Enum):
-    """How a host relates to a backup of its cluster (rules 8 and 9)."""
+    """How a host relates to a backup of its cluster (rules 8 to 10)."""
 
     CURRENT = auto()
     ROLLED_BACK = auto()
     REPLACED = auto()
     #: The host is behind, but nothing proves that the backup's history is its own.
     DISPUTED = auto()
+    LEFT = auto()
 
     @property
     def is_outdated(self) -> bool:
@@ -84,10 +87,12 @@ class Standing(Enum):
 
 
 def judge_host(manifest: Manifest, host: Host) -> Standing:
-    """Apply rules 2, 8 and 9."""
+    """Apply rules 2 and 8 to 10."""
     state, saved = manifest.following, manifest.configuration
     if state is None or not is_behind(state, host.commit):
         return Standing.CURRENT
+    if _has_left(state, host.commit, host.followed_id):
+        return Standing.LEFT
     if host.writer and host.writer == state.writer:
         return Standing.ROLLED_BACK
     if host.followed_id not in ("", state.id):
@@ -98,6 +103,16 @@ def judge_host(manifest: Manifest, host: Host) -> Standing:
         return Standing.REPLACED if has_followed else Standing.DISPUTED
     has_same_ca = host.authority and saved is not None and saved.authority == host.authority
     return Standing.ROLLED_BACK if has_same_ca else Standing.DISPUTED
+
+
+def _has_left(state: FollowState, commit: int, followed_id: str) -> bool:
+    """Apply rule 10 to a cluster that is behind a backup."""
+    if followed_id in ("", state.id):
+        return False
+    if state.earlier_ids is None:
+        # An earlier release has written the manifest. A host cannot leave what it never followed.
+        return commit > 0
+    return followed_id not in state.earlier_ids
 
 
 def signed(state: FollowState, writer: str, now_ms: int) -> FollowState:
@@ -111,7 +126,7 @@ def taken_over(state: FollowState, writer: str, now_ms: int, stride: int) -> Fol
     """Return the state with which a restored host leaves every other host behind (rule 8)."""
     # The old host may have reserved the next number.
     commit = state.commit + 2 + stride
-    return FollowState(state.id, commit, commit, writer, now_ms)
+    return replace(state, commit=commit, reserved=commit, writer=writer, taken_over_ms=now_ms)
 
 
 def next_state(state: FollowState, cluster_commit: int, stride: int) -> FollowState:
@@ -123,6 +138,18 @@ def next_state(state: FollowState, cluster_commit: int, stride: int) -> FollowSt
 def is_behind(state: FollowState, cluster_commit: int) -> bool:
     """Return whether a cluster with this commit number lacks updates of the backup (rule 2)."""
     return lacks_update(cluster_commit, state.commit, state.reserved)
+
+
+def check_has_not_left(
+    storage: Storage, state: FollowState, cluster_commit: int, followed_id: str
+) -> None:
+    """Raise FollowingRefused if a restore would undo a rollback that was intended (rule 10)."""
+    if is_behind(state, cluster_commit) and _has_left(state, cluster_commit, followed_id):
+        raise FollowingRefused(
+            f"{storage} is ahead of the cluster, which has left it for another backup, so it is "
+            "not updated. Follow that other backup. To return to this one and repeat its deletes, "
+            f"run {restore_command(storage)}, and pass --take-over."
+        )
 
 
 def check_cluster_is_current(storage: Storage, state: FollowState, cluster_commit: int) -> None:

@@ -1,10 +1,14 @@
 """Changes to a host's files can be repeated, and lose nothing of the operator's."""
 
 import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
+from cluster.backup.format.manifest import FollowState, Manifest, write_manifest
+from cluster.backup.restore import takeover
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.install import changes
 from kvnode.config.ownership import Owner
@@ -60,9 +64,32 @@ def test_handing_over_a_backup_follows_no_link(tmp_path, monkeypatch):
         file.touch()
     (layer / "to-directory").symlink_to(others)
     (layer / "to-file").symlink_to(others / "file")
-    assert apply(changes.restored_backup(layer.parent, may_be_in_use=False))
+    assert apply(changes.restored_backup(layer.parent, None))
     assert {path.lstat().st_uid for path in (layer.parent, layer, *layer.iterdir())} == {777}
     assert {path.stat().st_uid for path in (others, others / "file")} == {0}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_backup_of_a_live_host_is_handed_over_only_with_a_confirmation(tmp_path, monkeypatch):
+    def respond_to_knock(storage, _):
+        raise takeover.BackupInUse(storage)
+
+    monkeypatch.setattr(changes, "service_user", lambda: Owner(777, 777))
+    monkeypatch.setattr(changes, "service_can_access", lambda *_: False)
+    monkeypatch.setattr(changes, "acting_as", lambda _: nullcontext())
+    monkeypatch.setattr(takeover, "knock_wait_s", lambda _: 0)
+    (backup := tmp_path / "backup").mkdir()
+    write_manifest(backup, Manifest(5, "cluster", 8, 1, "secret", following=FollowState("ab" * 16)))
+    var = ClusterDirectory(tmp_path / "var")
+    with monkeypatch.context() as live:
+        live.setattr(takeover, "wait_for_silence", respond_to_knock)
+        with pytest.raises(CommandError, match="add --alone"):
+            apply(changes.restored_backup(backup, var))
+    with pytest.raises(CommandError, match=r"an earlier start.*add --alone"):
+        apply(changes.restored_backup(backup, var))
+    assert backup.stat().st_uid == 0
+    assert apply(changes.restored_backup(backup, var, alone=True))
+    assert backup.stat().st_uid == 777
 
 
 @pytest.mark.parametrize(

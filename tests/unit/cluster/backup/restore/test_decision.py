@@ -10,7 +10,7 @@ from cluster.backup.restore.decision import Action, Directory, NoManifest, Reaso
 from cluster.backup.writer import lineage
 from kvnode.views.backup import ClusterConfiguration
 
-ID, DAY_MS = "ab" * 16, 86_400_000
+ID, NEW_ID, DAY_MS = "ab" * 16, "cd" * 16, 86_400_000
 NOW_MS = 1000 * DAY_MS
 STATE = FollowState(ID, 200, 101, "host")
 CURRENT = Manifest(5, "cluster", 8, 1, "secret", layers=[BackupLayer(NOW_MS, 1)], following=STATE)
@@ -33,6 +33,8 @@ DIRECTORIES = {
     "corrupt": replace(HEALTHY, commits={}, followed_id="", has_lost_database=True),
     "marked": replace(OLD, is_marked_outdated=True),
     "partial": replace(HEALTHY, commits={}, followed_id="", has_unfinished_restore=True),
+    "left": replace(OLD, commits={ID: 100, NEW_ID: 7}, followed_id=NEW_ID),
+    "trial": replace(HEALTHY, commits={}, followed_id="", writer="trial", is_rehearsal=True),
 }
 BACKUPS = {
     "absent": NoManifest.ABSENT,
@@ -54,6 +56,8 @@ TABLE = """
     corrupt  SERVE   SERVE        CATCH_UP  CATCH_UP  REFUSE   SERVE    SERVE    REFUSE
     marked   REFUSE  REFUSE       CATCH_UP  REFUSE    REFUSE   REFUSE   REFUSE   REFUSE
     partial  REFUSE  REFUSE       RESTORE   RESTORE   REFUSE   REFUSE   REFUSE   RESTORE
+    left     SERVE   SERVE        SERVE     SERVE     SERVE    SERVE    SERVE    SERVE
+    trial    REFUSE  REFUSE       REFUSE    REFUSE    REFUSE   REFUSE   REFUSE   REFUSE
 """
 COLUMNS, *ROWS = (line.split() for line in TABLE.strip().splitlines())
 EXPECTED = {
@@ -63,22 +67,29 @@ EXPECTED = {
 }
 
 
-def action_for(directory, backup, **wishes):
-    found = DIRECTORIES[directory], BACKUPS[backup]
-    return decide(*found, Wishes(**wishes), has_damaged_files=backup == "damaged").action
+def expected_action(directory, backup, wishes, refused_id):
+    """Apply the options and an earlier refusal to the table."""
+    action, has_data = EXPECTED[directory, backup], directory not in ("empty", "partial")
+    if wishes.rehearse and directory != "empty":
+        return Action.SERVE if directory == "trial" and not wishes.prepare_only else Action.REFUSE
+    if wishes.rehearse and action is Action.CREATE:
+        return Action.REFUSE
+    if wishes.as_is and has_data:
+        return Action.SERVE
+    if wishes.salvage and backup == "damaged" and action is Action.REFUSE and directory != "trial":
+        action = Action.RESTORE
+    is_held = refused_id == ID and not (wishes.alone or wishes.rehearse)
+    return Action.REFUSE if is_held and action in (Action.CATCH_UP, Action.RESTORE) else action
 
 
 @pytest.mark.parametrize(("directory", "backup"), [*product(DIRECTORIES, BACKUPS)])
-def test_every_start(directory, backup):
-    expected, has_data = EXPECTED[directory, backup], directory not in ("empty", "partial")
-    assert action_for(directory, backup) is expected
-    assert action_for(directory, backup, as_is=True) is (Action.SERVE if has_data else expected)
-    is_salvaged = backup == "damaged" and expected is Action.REFUSE
-    salvaged = action_for(directory, backup, salvage=True)
-    assert salvaged is (Action.RESTORE if is_salvaged else expected)
-    is_rehearsed = directory == "empty" and expected is Action.RESTORE
-    rehearsed = action_for(directory, backup, rehearse=True)
-    assert rehearsed is (Action.RESTORE if is_rehearsed else Action.REFUSE)
+def test_every_start_with_every_option(directory, backup):
+    found, names = (DIRECTORIES[directory], BACKUPS[backup]), Wishes.__struct_fields__
+    for refused_id, *options in product(("", ID, NEW_ID), *[(False, True)] * len(names)):
+        wishes = Wishes(**dict(zip(names, options, strict=True)))
+        facts = {"refused_backup_id": refused_id, "has_damaged_files": backup == "damaged"}
+        expected = expected_action(directory, backup, wishes, refused_id)
+        assert decide(*found, wishes, **facts).action is expected, (wishes, refused_id)
 
 
 @pytest.mark.parametrize("writer", ["host", "lost its id", ""])
@@ -106,10 +117,27 @@ def test_history_of_an_earlier_release_is_judged_by_the_ca(writer, own, saved, a
     assert decide(replace(OLD, writer="", authority=own), backup, Wishes()).action is action
 
 
-@pytest.mark.parametrize("changes", [{"followed_id": "cd" * 16}, {"commits": {}}])
+@pytest.mark.parametrize("changes", [{"followed_id": NEW_ID}, {"commits": {}}])
 def test_host_that_does_not_follow_a_backup_is_not_replaced_by_its_heir(changes):
     decision = decide(replace(OLD, **changes), BACKUPS["taken"], Wishes())
-    assert decision == (Action.SERVE, Reason.DISPUTED)
+    assert decision == (Action.SERVE, Reason.DISPUTED if "commits" in changes else Reason.LEFT)
+
+
+@pytest.mark.parametrize(
+    ("earlier_ids", "has_followed", "action"),
+    [
+        *(((), has_followed, Action.SERVE) for has_followed in (False, True)),
+        *(((NEW_ID,), has_followed, Action.CATCH_UP) for has_followed in (False, True)),
+        (None, False, Action.CATCH_UP),
+        (None, True, Action.SERVE),
+    ],
+)
+def test_host_with_another_backup_catches_up_only_if_it_predates_the_move(
+    earlier_ids, has_followed, action
+):
+    directory = replace(OLD, commits={ID: 100 * has_followed, NEW_ID: 7}, followed_id=NEW_ID)
+    backup = replace(CURRENT, following=replace(STATE, earlier_ids=earlier_ids))
+    assert decide(directory, backup, Wishes()).action is action
 
 
 def test_catch_up_that_was_killed_at_its_end_is_repeated():
@@ -118,6 +146,7 @@ def test_catch_up_that_was_killed_at_its_end_is_repeated():
 
 
 def test_rehearsal_never_becomes_the_real_host_by_accident():
-    directory = replace(HEALTHY, commits={}, is_rehearsal=True)
+    directory = DIRECTORIES["trial"]
     assert decide(directory, CURRENT, Wishes()) == (Action.REFUSE, Reason.IS_REHEARSAL)
-    assert decide(directory, CURRENT, Wishes(rehearse=True)).action is Action.SERVE
+    again = decide(directory, CURRENT, Wishes(rehearse=True))
+    assert again == (Action.SERVE, Reason.EARLIER_REHEARSAL)

@@ -139,7 +139,7 @@ _EXCLUDED["sickness"] = {"programs", "finalizing"}
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
 PRESETS = {
-    "all": {"lookups": 0.12, "following": 0.12, "aging": 0.3, "sickness": 0.3},
+    "all": {"lookups": 0.12, "following": 0.12, "aging": 0.3, "sickness": 0.3, "one_node": 0.35},
     "histories": _ONLY_TRANSIENT | {"documents": 1, "programs": 0.25, "hints_alone": 0.2},
     "lifetimes": _ONLY_TRANSIENT
     | _NO_SPECIAL
@@ -183,6 +183,9 @@ def features_of(kind, seed, **shares):
     assert shares.keys() <= SHARES.keys(), shares
     shares = SHARES | PRESETS[kind] | shares
     drawn = {name for name, share in shares.items() if Random(f"{seed}/{name}?").random() < share}
+    if "following" not in drawn:
+        # A single node is of interest only for its starts with a backup.
+        drawn.discard("one_node")
     for name, excluded in _EXCLUDED.items():
         if name in drawn:
             drawn -= excluded

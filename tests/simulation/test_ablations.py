@@ -15,6 +15,7 @@ from tests.simulation.ablations import (
     backups,
     client_deletes,
     clocks,
+    closing,
     copies,
     corpus,
     crashes,
@@ -45,6 +46,7 @@ from tests.simulation.ablations import (
     sessions,
     sick_nodes,
     stale_reads,
+    starts,
     subject_api,
     takes,
     waits,
@@ -57,7 +59,7 @@ REGISTERED = (
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
     *(node_keys, read_errors, repeatable_takes, repeats, sealing, secrets),
-    *(aging, corpus, following, period_recovery, sick_nodes, waits),
+    *(aging, closing, corpus, following, period_recovery, sick_nodes, starts, waits),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

@@ -22,7 +22,17 @@ from tests.simulation.commands import SimNodes
 from tests.simulation.conditions import Conditions
 from tests.simulation.following import damage
 from tests.simulation.following.applications import BackedUpErasures, PendingErasure
-from tests.simulation.following.disasters import plan_disasters
+from tests.simulation.following.disasters import (
+    CAUGHT_UP,
+    KEPT_OUT,
+    LEFT,
+    RACES,
+    REPLACED,
+    RESTORED,
+    STOPPED,
+    Disaster,
+    plan_start,
+)
 from tests.simulation.following.host import CLEAN_UPS, BackupHost
 from tests.simulation.following.recovery import plan_recovery
 from tests.simulation.following.target import Target, TargetStorage
@@ -100,17 +110,32 @@ async def test_run_takes_no_rollback_for_a_purge(cluster):
     plan_recovery(cluster, followed.watch, images, ordinary_run_count=2)
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
-@pytest.mark.parametrize("is_unreachable", [False, True])
+@pytest.mark.parametrize(
+    ("disaster", "paths"),
+    [
+        (Disaster(), [CAUGHT_UP]),
+        (Disaster(is_unreachable=True), [STOPPED, CAUGHT_UP]),
+        (Disaster("corrupt"), [CAUGHT_UP]),
+        (Disaster(is_intended=True), [LEFT]),
+        (Disaster("empty", "old", 45), [RESTORED, REPLACED]),
+        (Disaster("old", "old", 45), [KEPT_OUT]),
+        (Disaster("old", "empty", 45, fails_a_write=True), [KEPT_OUT, REPLACED]),
+        (Disaster("empty", "empty"), [RACES, KEPT_OUT]),
+    ],
+)
 @on_one_node
-async def test_host_on_an_old_disk_serves_no_erased_person(cluster, is_replaced, is_unreachable):
+async def test_one_host_serves_after_a_disaster_and_no_erased_person(cluster, disaster, paths):
     followed = await follow(cluster)
     await followed.save("anna")
     images = {"a1": cluster.nodes["a1"].disk.image()}
     await followed.save("bob")
     await followed.erase("anna")
-    how = {"is_replaced": is_replaced, "is_unreachable": is_unreachable}
-    plan_disasters(cluster, followed.watch, images, **how)
+    plan_start(cluster, followed.watch, images, disaster)
+
+    def require_paths():
+        assert all(cluster.met[path] for path in paths), cluster.met
+
+    cluster.sequels.append(require_paths)
 
 
 @pytest.mark.parametrize("case", range(3))

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cluster.backup.format.manifest import BackupLayer
 from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.nodes.marks import MarkedNodes
-from cluster.backup.restore import decision, salvaging, startup
+from cluster.backup.restore import salvaging, startup
 from cluster.backup.storage.backends import BackupError, DirectoryStorage
 from cluster.backup.writer import follow_loop, following, lineage, target
 from cluster.backup.writer.cleaning import Cleaner
@@ -596,34 +596,11 @@ def restored_document_counts_as_a_later_one(*_):
     """An order from before a restore claims to have searched the restored documents."""
 
 
-# Disasters that leave an old disk, a second host or a damaged file
+# Disasters that leave an old disk or a damaged file
 
-_on_old_disk = partial(run_test, scenarios.test_host_on_an_old_disk_serves_no_erased_person)
 _DAMAGE = run_test(
     scenarios.test_damage_to_any_one_file_restores_nothing_erased_and_is_counted, case=0
 )
-
-
-@instead(
-    decision,
-    "_decide_after_rollback",
-    "I109: ",
-    _on_old_disk(is_replaced=False, is_unreachable=False),
-)
-def rolled_back_host_serves(*_):
-    """A start does not catch up with the backup."""
-    return decision.Decision(decision.Action.SERVE)
-
-
-@instead(decision, "judge_host", "I109: ", _on_old_disk(is_replaced=True, is_unreachable=False))
-def replaced_host_catches_up(*_):
-    """A start ignores the id of the writer."""
-    return lineage.Standing.ROLLED_BACK
-
-
-@instead(Follower, "_is_outdated", "I109: ", _on_old_disk(is_replaced=False, is_unreachable=True))
-def host_keeps_serving_once_its_target_is_back(*_):
-    """Only a start checks the backup."""
 
 
 @instead(

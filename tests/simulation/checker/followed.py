@@ -104,7 +104,7 @@ class BackupWatch:
         for machine in cluster.alive():
             at_ms = machine.node and machine.node.followed_backup.report().complete_to_ms
             ahead_s = (at_ms - BOUNDS.start_ms) / 1000 - self.followed_s if at_ms else 0
-            if ahead_s > BOUNDS.clock_error_s and not self._has_started_ahead(machine.name):
+            if ahead_s > BOUNDS.clock_error_s and not self._has_started_ahead(machine.own.id):
                 self.violated("I102", f"the followed time of {machine.name} is {ahead_s} s ahead")
 
     def _has_started_ahead(self, name):

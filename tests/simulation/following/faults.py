@@ -6,6 +6,8 @@ Rules
 2. If it still advises a restore after the faults, an operator follows that advice.
 3. At a random moment, the target is copied as if all disks were lost. ``recovery`` continues from
    there, so a history has both a total loss and an ordinary end. So do the other sequels.
+4. A single node is seldom backed up by that moment. So ``disasters`` also continues from the end of
+   its history, with a disk from soon after the first update.
 """
 
 import asyncio
@@ -67,7 +69,7 @@ class Following(Trouble):
             *(self._kill, self._kill, self._pause, self._fill_target, self._cut_off_target),
             *(self._move_clock, self._start_second, self._start_stranger, self._run_backup),
         ]
-        self._losing = self._old_disks = None
+        self._losing = self._old_disks = self._followed_disks = None
         self._aging = "aging" in cluster.features and aging.Aging(cluster, self.watch)
 
     def vary(self):
@@ -102,6 +104,12 @@ class Following(Trouble):
     def _supervise(self):
         if not self._main.is_alive:
             self._main.follow(self._interval_s)
+        self._copy_disks_once_followed()
+
+    def _copy_disks_once_followed(self):
+        is_due = self.watch.followed_s > 0 and "one_node" in self._cluster.features
+        if is_due and not self._followed_disks:
+            self._followed_disks = closing.Disks.of(self._cluster, self.watch).images
 
     async def _copy_for_loss(self):
         cluster, chance = self._cluster, self._cluster.loop.stream("loss of a followed cluster")
@@ -196,8 +204,11 @@ class Following(Trouble):
         await self._until_none(
             lambda: self.watch.followed_s < started_s and "the time stands still"
         )
+        self._copy_disks_once_followed()
         await self._until_none(self._erasures.unfinished)
         await self._until_none(self._uncleaned)
+        if self._old_disks and self._followed_disks:
+            disasters.plan_start(self._cluster, self.watch, self._followed_disks)
         if self._aging:
             await self._aging.pass_time([self._main, self._second])
             if self._old_disks:

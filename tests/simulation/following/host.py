@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from math import inf
 
 from cluster.backup.nodes.client import NodeFailed
 from cluster.backup.storage.backends import BackupError
@@ -38,6 +39,8 @@ class BackupHost:
         self.process = self.follower = None
         #: The result or the error of each update.
         self.updates = []
+        #: When the last complete update has ended.
+        self.completed_s = -inf
         self._steps_left, self._strike = 0, None
         self._has_failed_clean_up = False
 
@@ -45,12 +48,10 @@ class BackupHost:
     def is_alive(self):
         return self.process is not None and not self.process.dead
 
-    def follow(self, interval_s, writer=""):
+    def follow(self, interval_s, **options):
         """Start ``stele backup --follow``."""
         how = self._open_storage, self.clock.wall_ms, self._chance.randbytes
-        self.follower = _InterruptedFollower(
-            self._chance, *how, plaintext_intended=True, writer=writer
-        )
+        self.follower = _InterruptedFollower(self._chance, *how, plaintext_intended=True, **options)
         stop = asyncio.Event()
         self._start(keep_following(self.follower, self._connect, interval_s, stop, self._report))
 
@@ -107,6 +108,8 @@ class BackupHost:
             met[REFUSALS if isinstance(outcome, FollowingRefused) else OUTAGES] += 1
         self._has_failed_clean_up |= isinstance(outcome, CleanUpFailed)
         is_complete = isinstance(outcome, Update) and outcome.is_complete
+        if is_complete:
+            self.completed_s = self._cluster.now_s()
         if is_complete and not (self.follower.has_clean_up_work or self._has_failed_clean_up):
             self._watch.judge_layers()
         self._watch.judge_followed_times(self._cluster)
@@ -132,6 +135,10 @@ class _WatchedNodes(SimNodes):
     def __init__(self, cluster, watch):
         super().__init__(cluster)
         self._watch, self._started_s = watch, cluster.now_s()
+
+    def available_nodes(self):
+        # The machine of a ``ServedHost`` has another name than its node.
+        return [machine.own.id for machine in self._cluster.alive()]
 
     async def call(self, node, request):
         if request.route is routes.FOLLOWER_CONFIRM:

@@ -4,12 +4,15 @@
     clients.py     starts the workload in a pod or on this machine
     runbook.py     extracts the commands of the manual, and of messages
     shell.py       runs those commands as they are printed
+    doctor.py      waits for findings, and follows their advice
     lifecycle.py   scenarios for a single release
     changes.py     scenarios that change a running release's settings and credentials
     monitoring.py  a scenario in which the controller and backups fail
     recovery.py    scenarios with two releases: a restore drill, and regions
     loss.py        scenarios that lose all volumes or the whole release, and restore it
     advice.py      a scenario that follows the advice of the notes, nodes, Jobs and controller
+    followed.py    a scenario in which a cluster falls behind the backup that follows it
+    incidents.py   a scenario that provokes critical findings, and follows their advice
 
 KUBECONFIG names the cluster. Each scenario creates its own namespaces, and deletes them at the end.
 """

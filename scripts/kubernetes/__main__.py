@@ -13,7 +13,16 @@ from typing import Annotated, Final
 import typer
 
 from scripts.command import run
-from scripts.kubernetes import advice, changes, lifecycle, loss, monitoring, recovery
+from scripts.kubernetes import (
+    advice,
+    changes,
+    followed,
+    incidents,
+    lifecycle,
+    loss,
+    monitoring,
+    recovery,
+)
 from scripts.kubernetes.release import Setup
 from scripts.stage.cluster import ClusterError
 from scripts.stage.releases import LAST_RELEASE, PEERS, RELEASES
@@ -38,6 +47,8 @@ _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "reinstalled": (loss.reinstalled, ""),
     "swapped-secret": (loss.swapped_secret, ""),
     "advice": (advice.advice, ""),
+    "behind": (followed.behind, "s3"),
+    "incidents": (incidents.incidents, "s3"),
     "regions": (recovery.regions, ""),
     "upgrade": (partial(lifecycle.upgrade, gitops=False), "previous"),
     "upgrade-apply": (partial(lifecycle.upgrade, gitops=True), "previous"),

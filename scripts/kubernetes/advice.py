@@ -1,6 +1,6 @@
 """A scenario that runs the commands that the chart's notes, nodes, Jobs and controller print."""
 
-from scripts.kubernetes import runbook
+from scripts.kubernetes import doctor, runbook
 from scripts.kubernetes.lifecycle import expect_failure
 from scripts.kubernetes.release import NAME, Release, Setup, namespace, until
 from scripts.kubernetes.shell import Shell, advice_in, operator_shell
@@ -11,17 +11,12 @@ def _follow_notes(release: Release, shell: Shell) -> str:
     return shell.run(runbook.indented_commands(release.run("helm", "get", "notes", NAME)))
 
 
-def _doctor(release: Release) -> str:
-    """Return the output of `stele doctor`, whatever its exit code."""
-    return release.kubectl("exec", f"{NAME}-0", "--", "sh", "-c", "stele doctor; true")
-
-
 def _follow_doctor(release: Release, shell: Shell) -> None:
     """Leave a cluster without a backup and with a pending restart, and let doctor fix both."""
     release.stele("config", "set", "lifecycle.tombstone_retention_s", str(40 * 86_400))
-    until("doctor advises a backup", lambda: "stele backup" in _doctor(release))
-    shell.run(advice_in(_doctor(release)))
-    until("doctor has no more advice", lambda: not runbook.suggested_commands(_doctor(release)))
+    until("doctor advises a backup", lambda: "stele backup" in doctor.run(release))
+    shell.run(advice_in(doctor.run(release)))
+    until("doctor has no more advice", lambda: not runbook.suggested_commands(doctor.run(release)))
 
 
 def _lose_secret(release: Release, shell: Shell) -> None:

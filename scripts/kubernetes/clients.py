@@ -9,8 +9,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from scripts.kubernetes.release import NAME, TIMEOUT_S, TOKENS, Release
+from scripts.kubernetes.release import NAME, TIMEOUT_S, TOKENS, Object, Release
 from scripts.stage import load
+from scripts.stage.expect import expect
 from scripts.stage.load import Launcher, Load, running_load
 from scripts.stage.report import print_raw
 from scripts.stage.workload.history import Operation
@@ -20,26 +21,22 @@ POD: Final = "clients"
 #: With this pause, the clients send about 40 requests per second.
 _PAUSE_S: Final = 0.5
 _SECRETS: Final = {application: f"{NAME}-token-{application}" for application in TOKENS}
+#: Sends the request on standard input, and prints the response's status and body.
+_SEND: Final = """
+import http.client, json, ssl, sys
+host, token, method, path, body, headers = json.load(sys.stdin)
+context = ssl.create_default_context(cafile="/stele/shop/ca.crt")
+connection = http.client.HTTPSConnection(host, 8000, context=context, timeout=30)
+connection.request(method, path, body, {"Authorization": f"Bearer {token}", **headers})
+response = connection.getresponse()
+print(json.dumps([response.status, response.read().decode()]))
+"""
 
 
 def start_pod(release: Release) -> None:
     """Start a pod that mounts each application's Secret at /stele/APPLICATION."""
-    container = {
-        "name": POD,
-        "image": release.setup.image,
-        "imagePullPolicy": "IfNotPresent",
-        "command": ["sleep", "86400"],
-        "volumeMounts": [{"name": name, "mountPath": f"/stele/{name}"} for name in _SECRETS],
-        "resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": "1", "memory": "256Mi"}},
-        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
-    }
-    spec = {
-        "containers": [container],
-        "volumes": [{"name": name, "secret": {"secretName": _SECRETS[name]}} for name in _SECRETS],
-        "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
-        "terminationGracePeriodSeconds": 0,
-    }
-    release.create("Pod", POD, spec=spec)
+    volumes = [{"name": name, "secret": {"secretName": _SECRETS[name]}} for name in _SECRETS]
+    release.create_pod(POD, ["sleep", "86400"], volumes)
     release.kubectl("wait", "--for=condition=ready", f"pod/{POD}", f"--timeout={TIMEOUT_S}s")
 
 
@@ -49,6 +46,26 @@ def python(release: Release, program: str, *arguments: str, stdin: str = "") -> 
     program = f"import io, json, sys; sys.stdin = io.StringIO(json.loads(input()))\n{program}"
     line = f"{json.dumps(stdin)}\n"
     return release.kubectl("exec", "-i", POD, "--", "python", "-c", program, *arguments, stdin=line)
+
+
+def send(
+    release: Release, path: str, body: Object | None = None, *, pod: str = "", token: str = ""
+) -> tuple[int, str]:
+    """Send a GET, or a POST with a body. The defaults are the Service and the shop's token."""
+    host = f"{pod}.{NAME}-nodes.{release.namespace}.svc" if pod else NAME
+    token = token or release.secret(f"{NAME}-token-shop")["token"]
+    post = ("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+    request = (host, token, *(post if body else ("GET", path, None, {})))
+    status, text = json.loads(python(release, _SEND, stdin=json.dumps(request)))
+    return status, text
+
+
+def create_about(release: Release, subject: str, pod: str = "") -> str:
+    """Store a person's document on all replicas, and return its path."""
+    document = {"content": f"about {subject}", "subjects": [subject]}
+    status, text = send(release, "/documents?w=all", document, pod=pod)
+    expect(status == 201, f"a document is created, not {status} {text}")
+    return f"/documents/{json.loads(text)['id']}"
 
 
 def _target(release: Release, host: str, port_field: str, secrets: str) -> Target:

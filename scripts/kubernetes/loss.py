@@ -24,16 +24,6 @@ _SETTINGS: Final = {
     "lifecycle.recovery_window_s": 0,
     "lifecycle.tombstone_retention_s": 40 * 86_400,
 }
-#: Sends the request on standard input, and prints the response's status and body.
-_SEND: Final = """
-import http.client, json, ssl, sys
-host, token, method, path, body, headers = json.load(sys.stdin)
-context = ssl.create_default_context(cafile="/stele/shop/ca.crt")
-connection = http.client.HTTPSConnection(host, 8000, context=context, timeout=30)
-connection.request(method, path, body, {"Authorization": f"Bearer {token}", **headers})
-response = connection.getresponse()
-print(json.dumps([response.status, response.read().decode()]))
-"""
 #: Prints the people whose content is in any layer of the backup. Fails if a file is not encrypted.
 _SEARCH_BACKUP: Final = """
 import importlib, pathlib, pyrage, re, sys
@@ -48,28 +38,8 @@ print(*re.findall("about (user:[0-9]+)", text))
 """
 
 
-def _send(
-    release: Release, path: str, body: Object | None = None, *, pod: str = "", token: str = ""
-) -> tuple[int, str]:
-    """Send a GET, or a POST with a body. The defaults are the Service and the shop's token."""
-    host = f"{pod}.{NAME}-nodes.{release.namespace}.svc" if pod else NAME
-    token = token or release.secret(f"{NAME}-token-shop")["token"]
-    post = ("POST", path, json.dumps(body), {"Content-Type": "application/json"})
-    request = (host, token, *(post if body else ("GET", path, None, {})))
-    status, text = json.loads(clients.python(release, _SEND, stdin=json.dumps(request)))
-    return status, text
-
-
-def _create(release: Release, subject: str, pod: str = "") -> str:
-    """Store a person's document on all replicas, and return its path."""
-    document = {"content": f"about {subject}", "subjects": [subject]}
-    status, text = _send(release, "/documents?w=all", document, pod=pod)
-    expect(status == 201, f"a document is created, not {status} {text}")
-    return f"/documents/{json.loads(text)['id']}"
-
-
 def _expect_status(release: Release, what: str, path: str, status: int, token: str = "") -> None:
-    found = {pod: _send(release, path, pod=pod, token=token)[0] for pod in release.pods()}
+    found = {pod: clients.send(release, path, pod=pod, token=token)[0] for pod in release.pods()}
     expect(set(found.values()) == {status}, f"{what} gets {status} from every node, not {found}")
     say(f"{what}: {status} from every node")
 
@@ -147,11 +117,11 @@ def _fill_and_back_up(release: Release, shell: Shell) -> _Before:
     revoked = _configure(release)
     clients.start_pod(release)
     written = clients.write_ledger(release)
-    erased, kept = _create(release, "user:42"), _create(release, "user:7")
+    erased, kept = clients.create_about(release, "user:42"), clients.create_about(release, "user:7")
     print_raw(release.run_job("backup").strip())
     _expect_in_backup(release, "user:7", "user:42")
     state = _state(release)
-    status, receipt = _send(release, "/subjects/erase", {"subject": "user:42"})
+    status, receipt = clients.send(release, "/subjects/erase", {"subject": "user:42"})
     expect(status == 202, f"the person is erased, not {status} {receipt}")
     (shell.directory / "receipts").mkdir()
     (shell.directory / "receipts" / "user-42.json").write_text(receipt)
@@ -169,8 +139,9 @@ def _restore_and_admit_clients(release: Release, shell: Shell) -> None:
         expect(words in manual, f"the log's command `{words}` is in the manual's next steps")
     expect(len(suggested) == 2, f"the log advises a restart and a backup, not {suggested}")
     shell.follow(LOST_VOLUMES, 4)
-    connect = partial(_send, release, "/documents?key=absent")
-    expect_failure(connect, "ConnectionRefusedError")
+    connect = partial(clients.send, release, "/documents?key=absent")
+    # A Service without endpoints rejects or drops connections, depending on the network.
+    expect_failure(connect, "in create_connection")
     shell.follow(LOST_VOLUMES, 5)
     until("the Service admits clients", connect)
 
@@ -201,7 +172,7 @@ def restore(setup: Setup) -> bool:
         expect(lost == ["settings", "quotas", "revocations"], f"the cluster has regrown: {lost}")
         _expect_status(release, "a document before the restore", before.kept, 404)
         # A client may have reached the empty nodes before the operator closed the Service.
-        early = _create(release, "user:9", pod=f"{NAME}-0")
+        early = clients.create_about(release, "user:9", pod=f"{NAME}-0")
         _restore_and_admit_clients(release, shell)
         _expect_in_backup(release, "user:7", "user:9")
         _expect_status(release, "a document from after the loss", early, 200)

@@ -30,7 +30,8 @@ with context.wrap_socket(socket.create_connection((sys.argv[1], 6379), 10),
 """
 
 
-def _s3_values(release: Release) -> Object:
+def s3_values(release: Release) -> Object:
+    """Store the AWS_* variables' key in the Secret s3, and return the chart's value `s3`."""
     release.create("Secret", "s3", stringData={name: os.environ[name] for name in _CREDENTIALS})
     endpoint, region = (os.environ.get(f"AWS_{name}", "") for name in ("ENDPOINT_URL", "REGION"))
     return {"endpoint": endpoint, "region": region, "existingSecret": "s3"}
@@ -71,7 +72,7 @@ def _copy_secrets(original: Release, drill: Release) -> None:
 
 def _restore(original: Release, drill: Release, url: str, written: Sequence[Operation]) -> None:
     drill.create("Secret", "original", stringData=original.secret(f"{NAME}-cluster"))
-    drill.deploy(s3=_s3_values(drill), restore={"from": url, "identitySecret": "original"})
+    drill.deploy(s3=s3_values(drill), restore={"from": url, "identitySecret": "original"})
     clients.start_pod(drill)
     wrong = clients.wrong_documents(drill, written)
     say(f"restored: {wrong} of {len(documents_of(written)):,} documents are wrong")
@@ -84,7 +85,7 @@ def backup(setup: Setup) -> bool:
     """Back up to S3, and restore in another namespace without touching the original."""
     with namespace("original", setup) as original, namespace("drill", setup) as drill:
         url = f"{setup.s3.rstrip('/')}/{original.namespace}"
-        original.deploy(nodes=4, s3=_s3_values(original), backup={"url": url})
+        original.deploy(nodes=4, s3=s3_values(original), backup={"url": url})
         say("installed")
         with clients.inside(original) as load:
             written = clients.write_ledger(original)
@@ -102,16 +103,7 @@ def backup(setup: Setup) -> bool:
 def new_identity(release: Release) -> dict[str, str]:
     """Create a cluster identity with the image's `stele`, as the manual describes."""
     script = "stele cluster new /tmp/identity --node seed=localhost >&2 && sleep 86400"
-    container = {
-        "name": "identity",
-        "image": release.setup.image,
-        "imagePullPolicy": "IfNotPresent",
-        "command": ["sh", "-c", script],
-        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
-    }
-    context = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
-    spec = {"containers": [container], "securityContext": context}
-    release.create("Pod", "identity", spec=spec | {"terminationGracePeriodSeconds": 0})
+    release.create_pod("identity", ["sh", "-c", script])
 
     def read(name: str) -> str:
         return release.kubectl("exec", "identity", "--", "cat", f"/tmp/identity/{name}")  # noqa: S108

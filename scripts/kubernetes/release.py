@@ -6,7 +6,7 @@ import secrets
 import shlex
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -108,6 +108,31 @@ class Release:
         body = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, **fields}
         self.kubectl("create", "--filename=-", stdin=json.dumps(body))
 
+    def create_pod(self, name: str, command: list[str], volumes: Sequence[Object] = ()) -> None:
+        """Run a command once in the tested image. Each volume is mounted at /stele/ITS_NAME."""
+        container = {
+            "name": name,
+            "image": self.setup.image,
+            "imagePullPolicy": "IfNotPresent",
+            "command": command,
+            "volumeMounts": [
+                {"name": v["name"], "mountPath": f"/stele/{v['name']}"} for v in volumes
+            ],
+            "resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": "1", "memory": "256Mi"}},
+            "securityContext": {
+                "allowPrivilegeEscalation": False,
+                "capabilities": {"drop": ["ALL"]},
+            },
+        }
+        spec = {
+            "containers": [container],
+            "volumes": volumes,
+            "restartPolicy": "Never",
+            "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
+            "terminationGracePeriodSeconds": 0,
+        }
+        self.create("Pod", name, spec=spec)
+
     def secret(self, name: str) -> dict[str, str]:
         data = self.get("secret", name)["data"]
         return {key: base64.b64decode(text).decode() for key, text in data.items()}
@@ -124,14 +149,16 @@ class Release:
         script = f"printf %s {shlex.quote(content)} | {shlex.join(('stele', 'put', *options))}"
         self.kubectl("exec", f"{NAME}-0", "--", "sh", "-c", script)
 
-    def uninstall(self) -> None:
-        """Delete the release's objects, except its claims and Secrets."""
+    def uninstall(self, name: str = NAME) -> None:
+        """Delete a release's objects, except its claims and Secrets."""
+        selector = f"--selector=app.kubernetes.io/instance={name}"
         if self.gitops:
-            kinds = "all,configmaps,poddisruptionbudgets,serviceaccounts,roles,rolebindings"
-            self.kubectl("delete", kinds, f"--selector=app.kubernetes.io/instance={NAME}")
+            kinds = "statefulset,deployment,cronjob,job,service,configmap,pdb,sa,role,rolebinding"
+            self.kubectl("delete", kinds, selector)
         else:
-            self.run("helm", "uninstall", NAME, "--wait")
-        until("the nodes are gone", lambda: not self.pods())
+            self.run("helm", "uninstall", name, "--wait")
+        nodes = f"{selector},app.kubernetes.io/component=node"
+        until("the nodes are gone", lambda: not self.get("pods", nodes)["items"])
 
     def lose_all_but_the_backup(self) -> None:
         """Uninstall the release, and delete all Secrets and the nodes' claims."""
@@ -148,7 +175,7 @@ class Release:
         values = json.dumps(self.values)
         if self.gitops:
             print_raw(f"$ helm template | kubectl apply  # {json.dumps(changes)}")
-            manifests = self.run("helm", "template", *chart, stdin=values)
+            manifests = self.run("helm", "template", *chart, "--skip-tests", stdin=values)
             self.kubectl("apply", "--filename=-", stdin=manifests)
         else:
             print_raw(f"$ helm upgrade --install {' '.join(options)}  # {json.dumps(changes)}")
@@ -250,7 +277,8 @@ class Release:
     def remove(self) -> None:
         """Delete the namespace, and the release's objects outside it."""
         self.user = ""
-        zones = f"stele:{self.namespace}:{NAME}:zones", f"{self.namespace}-{NAME}-zones"
+        zones = [f"stele:{self.namespace}:{name}:zones" for name in (NAME, "drill")]
+        zones.append(f"{self.namespace}-{NAME}-zones")
         self.kubectl("delete", "clusterrole,clusterrolebinding", *zones, "--ignore-not-found")
         self.kubectl("delete", "namespace", self.namespace, "--ignore-not-found", "--wait=false")
         # Kubernetes removes the empty namespace only minutes later.

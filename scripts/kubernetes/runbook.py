@@ -10,6 +10,7 @@ LOST_VOLUMES: Final = "Restore after the loss of all volumes"
 LOST_RELEASE: Final = "Restore after the loss of the release"
 BEHIND: Final = "Restore a cluster that is behind its follower"
 SALVAGE: Final = "Salvage a damaged backup"
+FAILURES: Final = "Recover from failures"
 NEW_RELEASE: Final = "Restore into a new release"
 #: The page's name for the release. After `--`, the same word is the program.
 _RELEASE_NAME: Final = re.compile(r"(?<!-- )\bstele\b")
@@ -27,13 +28,18 @@ def commands(heading: str, *steps: int) -> list[str]:
     """Return the commands of these steps of a section, or of all of it, for the release NAME."""
     parts = re.split(r"(?m)^\d+\. ", section(heading))
     text = "".join(parts[step] for step in steps) if steps else "".join(parts)
-    return [_RELEASE_NAME.sub(NAME, command) for command in indented_commands(text)]
+    return [for_release(command) for command in indented_commands(text)]
+
+
+def for_release(command: str) -> str:
+    """Return a command of the page for the release NAME."""
+    return _RELEASE_NAME.sub(NAME, command)
 
 
 def apply_function(*, gitops: bool) -> str:
     """Return the page's definition of the shell function `apply`, for Helm or for manifests."""
     definitions: list[str] = re.findall(r"(?ms)^    release=.*?^    }$", section("Install"))
-    return _RELEASE_NAME.sub(NAME, definitions[gitops])
+    return for_release(definitions[gitops])
 
 
 def indented_commands(text: str) -> list[str]:

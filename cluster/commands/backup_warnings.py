@@ -8,6 +8,7 @@ from cluster.backup.format.manifest import Manifest
 from cluster.backup.locations import describe_remote_looking, describe_shared_disk
 from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.commands.options import Invocation
+from cluster.commands.restore_helm import advise_on_saving
 from cluster.terminal import print_stderr
 from kvnode.views.findings import describe_finding
 
@@ -30,7 +31,9 @@ def warn_if_remote_looking(target: str) -> None:
 def describe_risks(call: Invocation, target: str, manifest: Manifest) -> list[str]:
     """Return why a backup may not survive the loss of its cluster, as lines of a run's result."""
     lines = [describe_shared_disk(target, call.var) if target else ""]
-    if manifest.secure and not os.path.lexists(call.var.recovery_key_file):
+    if release := call.var.helm_release:
+        lines.append(advise_on_saving(release))
+    elif manifest.secure and not os.path.lexists(call.var.recovery_key_file):
         lines.append(
             "a restore also needs the recovery key; unless you have saved it, run `stele backup "
             "recovery-key FILE` where ca.key is"

@@ -40,6 +40,11 @@ def advise_on_identity(release: HelmRelease, location: str) -> str:
     )
 
 
+def advise_on_saving(release: HelmRelease) -> str:
+    """Return what a restore needs besides the backup. A release has no recovery key."""
+    return f"a restore also needs your copy of the Secret {release.name}-cluster, or existingSecret"
+
+
 def advise_on_key(release: HelmRelease) -> str:
     """Return how to give the release's Jobs the key that a backup needs."""
     return (

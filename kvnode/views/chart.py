@@ -47,6 +47,13 @@ _BACKUP_PLACEHOLDER_PATTERN: Final = re.compile(r"(?<= )(TARGET|DIRECTORY)(?= |$
 _NO_LOCATION_PATTERN: Final = re.compile(r"(backup verify|backup|restore)((?: --\S+)*)")
 
 
+def name_values(text: str) -> str:
+    """Replace the follower's option in a message with the chart's value that passes it."""
+    return text.replace("pass --take-over", "set the value backup.takeOver").replace(
+        "with --take-over", "with the value backup.takeOver"
+    )
+
+
 class HelmRelease(NamedTuple):
     """A release of the chart. ``name`` is the prefix of its objects' names."""
 
@@ -67,9 +74,9 @@ class HelmRelease(NamedTuple):
         pod, remark = f"statefulset/{self.name}", ""
         is_about_backup = words[0] in ("backup", "restore") or "--backup" in words
         if is_about_backup and {"-", "--unfollow", "--accept-loss"}.isdisjoint(words):
-            pod, command = f"deployment/{self.name}-tools", _name_own_backup(command)
-            if command == f"backup {OWN_BACKUP}":
+            if re.fullmatch("backup (TARGET|DIRECTORY)", command):
                 remark = " (needs the value backup.url or backup.size)"
+            pod, command = f"deployment/{self.name}-tools", _name_own_backup(command)
         piped, count = _FILE_OPTION_PATTERN.subn(r"\1 -\2 < FILE", command)
         return self.kubectl(f"exec{' -i' * count} {pod} -- stele {piped}") + remark
 

@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from cluster import __main__ as entry
 from cluster.admin.cluster import Cluster
+from cluster.backup.locations import storage_at
+from cluster.backup.writer import lineage
 from cluster.commands import backup, restore
 from cluster.commands.options import Invocation
 from cluster.directory import ClusterDirectory
@@ -178,6 +180,14 @@ def test_commands_that_the_chart_replaces_are_quoted_in_full(command, remedy):
 @pytest.mark.parametrize("command", ["backup BACKUP", "restore BACKUP"])
 def test_the_word_backup_names_the_releases_backup(stele, command):
     assert advice_in(stele(*command.split()), cites=runbook.LOST_RELEASE) == []
+
+
+@pytest.mark.usefixtures("stele")
+def test_followers_refusal_names_the_value_that_passes_its_option():
+    with pytest.raises(lineage.FollowingRefused) as refused:
+        lineage.check_is_followed(storage_at("new"), None, {"id"})
+    text = Invocation(Path("operator.stele")).var.add_cluster_option_to_commands(str(refused.value))
+    assert text.endswith("set the value backup.takeOver.")
 
 
 def test_the_word_backup_is_a_directory_outside_the_chart(monkeypatch):

@@ -15,6 +15,8 @@ Rules
    CORS headers to it. So a probe that fails early is repeated as a read without a key.
 5. A probe says nothing about a server's load, or about the requests that it rejects. It therefore
    counts neither as a handled request nor towards the server's latency.
+6. Behind a TCP load balancer, a probe proves only its own connection, and the pool may choose
+   another. So if a hedge has overtaken a probe of the same URL, the probe is repeated.
 """
 
 from collections.abc import Awaitable, Callable

@@ -16,6 +16,8 @@ globalThis.setTimeout = (callback, ms) => {
   timers.splice(timers.findLastIndex(({ due }) => due > timer.due) + 1, 0, timer);
   return timer;
 };
+// The client would use it to sleep in real time.
+AbortSignal.timeout = () => new AbortController().signal;
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 async function respond({ success, faults, headers: byServer }, { origin, pathname }, init) {

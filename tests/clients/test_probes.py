@@ -144,7 +144,8 @@ def test_probe_has_the_token_and_nothing_else_of_its_call(driver, proxy, name):
     proxy.otherwise = as_a_node
     driver.create("text", key=name)
     driver.take({"key": name})
-    assert targets(proxy) == ["/documents", "/probe", "/documents/take"]
+    # On a busy machine, the probe may get a hedge.
+    assert [*dict.fromkeys(targets(proxy))] == ["/documents", "/probe", "/documents/take"]
     assert proxy.requests[1].headers["authorization"] == "Bearer token"
     assert not proxy.requests[1].headers.keys() & {"stele-session", "request-nonce"}
 
@@ -172,6 +173,27 @@ def test_put_survives_a_pooled_connection_that_was_lost_unnoticed(client, proxy,
     proxy.otherwise = lambda request: (loss if request.connection is lost else as_a_node)(request)
     assert not isinstance(client.put("text", key=name), Failure)
     assert targets(proxy).count("/objects") == 1
+
+
+def test_probe_is_repeated_after_a_hedge_has_won_at_the_same_url(play):
+    hang = fault(A, "hang", 1, 1.01)
+    result = play({"": links([1], hang, regions=BALANCER)})[""]
+    assert [path for _, _, path in result["log"][1:]] == [*["/probe"] * 3, "/secrets"]
+
+
+@needs_node
+def test_javascript_probes_work_in_a_test_with_fake_timers(proxy):
+    program = f"""
+const client = new Stele({json.dumps(proxy.url)});
+await client.create("text");
+const alive = setInterval(() => {{}}, 1000);
+globalThis.setTimeout = () => ({{ unref() {{}}, refresh() {{}} }});
+await Promise.all([1, 2].map(() => client.put("text", {{ key: crypto.randomUUID() }})));
+clearInterval(alive);
+"""
+    proxy.otherwise = as_a_node
+    run_module("index.js", "Stele", program)
+    assert (targets(proxy)[1], targets(proxy).count("/objects")) == ("/probe", 2)
 
 
 def test_probe_needs_no_free_connection(proxy, name, monkeypatch):

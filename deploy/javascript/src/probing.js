@@ -37,7 +37,18 @@ export class Probe {
     for (let pollMs = POLL_MS_MIN; ; pollMs = Math.min(2 * pollMs, POLL_MS_MAX)) {
       const leftMs = Math.min(this.endsAt, until) - performance.now();
       if (leftMs <= 0) return;
-      await sleep(Math.min(pollMs, leftMs), signal);
+      await nap(Math.min(pollMs, leftMs), signal);
     }
   }
+}
+
+/**
+ * Sleep, even in a test that has replaced setTimeout and never advances its clock.
+ * @param {number} ms
+ * @param {AbortSignal} [signal]
+ */
+export function nap(ms, signal) {
+  const timeout = AbortSignal.timeout(Math.ceil(ms));
+  const timedOut = new Promise((resolve) => timeout.addEventListener("abort", resolve));
+  return Promise.race([sleep(ms, signal), timedOut]);
 }

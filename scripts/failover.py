@@ -22,7 +22,7 @@ from rich.console import Console
 from cluster.commands.tables import AutoFitTable
 from scripts import availability, failback
 from scripts.command import run
-from scripts.logins import events, regions, sick
+from scripts.logins import events, recipes, regions, sick
 from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, balancer_for, missing
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.faults import Fault, Faults, Kind
@@ -230,6 +230,7 @@ class Part(Enum):
     LOGINS = "logins"
     CLIENTS = "clients"
     SICK = "sick"
+    RECIPES = "recipes"
     AVAILABILITY = "availability"
 
 
@@ -247,6 +248,7 @@ def measure(
     seconds: Annotated[
         float, typer.Option(min=1, help="How long the calls of each such case go on.")
     ] = 15.0,
+    rounds: Annotated[int, typer.Option(min=1, help="How often the recipes meet each fault.")] = 2,
 ) -> None:
     """Measure what clients notice when a node is sick, or a node or a region fails or returns."""
     if not events.EVENTS.keys() >= set(event or ()):
@@ -263,6 +265,7 @@ def measure(
     is_correct &= only not in (None, Part.LOGINS) or regions.measure()
     is_correct &= only not in (None, Part.CLIENTS) or events.measure(event or [*events.EVENTS])
     is_correct &= only not in (None, Part.SICK) or sick.measure(case or sick.NAMES, seconds)
+    is_correct &= only not in (None, Part.RECIPES) or recipes.measure(seconds, rounds)
     if only in (None, Part.AVAILABILITY):
         availability.measure()
     if not is_correct:

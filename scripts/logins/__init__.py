@@ -8,6 +8,12 @@
     ailments.py      its faults
     mixed.py         the program that it runs; mixed.mjs is the same in JavaScript
     rivals.py        Vault and PostgreSQL with the same faults
+    recipes.py       the guide's recipes, while one node of three is hung or cut off
+    printed.py       extracts them from the manual
+    guide.py         the program that calls them; guide.mjs is the same in JavaScript
+    against.py       the cost of a login and its fate under overload, beside another commit
+    plans.py         the schedule of such a program; plans.mjs runs one in JavaScript
+    applications.py  runs the programs during a fault
 
 Each check starts its own cluster.
 """

@@ -15,6 +15,7 @@ from scripts.stage.sickness import FULL_DISK, HUNG_DISK, READ_ONLY_DISK, SLOW_DI
 
 SICK_NODE: Final = "a1"
 HANG_S: Final = 8.0
+FLOODED_DOCUMENTS: Final = 20
 _FLOOD_S: Final = 4.0
 _FLOOD_CONNECTIONS: Final = 200
 _FLOOD_READS: Final = 100
@@ -92,8 +93,13 @@ def _slow_and_down(stage: Stage) -> None:
 
 
 def _flood(stage: Stage) -> None:
-    reads = [{"op": "get", "id": each} for each in [*stage.documents] * _FLOOD_READS]
-    url = f"{stage.cluster.http_url(SICK_NODE)}/documents/_bulk"
+    flood(stage.cluster.http_url(SICK_NODE), stage.documents)
+
+
+def flood(node_url: str, documents: Sequence[str]) -> None:
+    """Overload a node with bulk reads of these documents for some seconds."""
+    reads = [{"op": "get", "id": each} for each in [*documents] * _FLOOD_READS]
+    url = f"{node_url}/documents/_bulk"
 
     async def repeat(session: aiohttp.ClientSession) -> None:
         while True:
@@ -102,13 +108,13 @@ def _flood(stage: Stage) -> None:
                 async with session.post(url, json={"operations": reads[:_FLOOD_READS]}) as response:
                     await response.read()
 
-    async def flood() -> None:
+    async def send_all() -> None:
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
             senders = asyncio.gather(*(repeat(session) for _ in range(_FLOOD_CONNECTIONS)))
             with suppress(TimeoutError):
                 await asyncio.wait_for(senders, _FLOOD_S)
 
-    asyncio.run(flood())
+    asyncio.run(send_all())
 
 
 CASES: Final[Mapping[str, Case]] = {

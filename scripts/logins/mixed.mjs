@@ -1,9 +1,7 @@
 // The JavaScript counterpart of mixed.py, with the same input and output.
-import { createInterface } from "node:readline";
-import { setTimeout as sleep } from "node:timers/promises";
 import { Stele, SteleError } from "../../deploy/javascript/stele.mjs";
+import { runPlan } from "./plans.mjs";
 
-const WARM_UP_LOGINS = 3;
 const [purpose, CONTENT] = ["login", "code"];
 
 function check(call, { content }) {
@@ -27,30 +25,9 @@ const OPERATIONS = {
   erase: (store, call) => store.eraseSubject(call.argument),
 };
 
-const input = createInterface({ input: process.stdin });
-const lines = input[Symbol.asyncIterator]();
-const { clients, calls } = JSON.parse((await lines.next()).value);
-const stores = clients.map((urls) => new Stele(urls));
-for (const store of stores) {
-  for (let number = 0; number < WARM_UP_LOGINS; number++) await logIn(store, {});
-}
-console.log();
-await lines.next();
-input.close();
-const startedMs = performance.now();
-
-async function make(call) {
-  const dueMs = startedMs + 1000 * call.at_s;
-  await sleep(Math.max(0, dueMs - performance.now()));
-  call.late_ms = performance.now() - dueMs;
-  try {
-    await OPERATIONS[call.operation](stores[call.client], call);
-  } catch (error) {
-    if (!(error instanceof SteleError)) throw error;
-    call.error = error.code;
-  }
-  call.ms = performance.now() - dueMs;
-}
-
-await Promise.all(calls.map(make));
-console.log(JSON.stringify(calls));
+await runPlan({
+  connect: (urls) => new Stele(urls),
+  logIn: (store) => logIn(store, {}),
+  make: (store, call) => OPERATIONS[call.operation](store, call),
+  SteleError,
+});

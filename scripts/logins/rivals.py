@@ -40,7 +40,7 @@ from scripts.bench.peers.hosting import Host, Store
 from scripts.bench.requests import Request
 from scripts.bench.secrets.clients import CodeRecipe, code_of
 from scripts.logins.ailments import HANG_S
-from scripts.logins.mixed import Call
+from scripts.logins.plans import Call
 from scripts.stage.cluster import wait_until
 from scripts.stage.quantile import quantile
 from scripts.stage.report import print_raw, say

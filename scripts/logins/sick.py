@@ -14,42 +14,38 @@ Rules
 Packets are dropped by the kernel, so everything runs in a network namespace with loopback only.
 """
 
-import os
 import shutil
-import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 from uuid import uuid4
 
-import msgspec
 from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
 from docservice.client import Client, CreatedDocument, NewDocument
 from scripts.logins import rivals
-from scripts.logins.ailments import CASES, SICK_NODE, Burst, Case, Stage
+from scripts.logins.ailments import CASES, FLOODED_DOCUMENTS, SICK_NODE, Burst, Case, Stage
+from scripts.logins.applications import in_private_network, play
 from scripts.logins.events import wait_until_recovered
-from scripts.logins.mixed import CONTENT, PURPOSE, Call, Plan
+from scripts.logins.mixed import CONTENT, PURPOSE
+from scripts.logins.plans import Call, Plan
 from scripts.stage.balancers import ENVOY, missing
-from scripts.stage.cluster import ClusterError, LocalCluster
+from scripts.stage.cluster import LocalCluster
 from scripts.stage.expect import expect
 from scripts.stage.quantile import quantile
 from scripts.stage.report import print_raw, say
-from scripts.stage.sickness import CannotSicken, Sickness, is_network_private, preloaded
+from scripts.stage.sickness import Sickness, preloaded
 
 #: The name that selects the comparison with other stores, like that of a case.
 RIVALS: Final = "rivals"
 NAMES: Final = (*CASES, RIVALS)
-_ROOT: Final = Path(__file__).parents[2]
 _PROGRAMS: Final = {
     "Python": (sys.executable, "-m", "scripts.logins.mixed"),
     "JS": ("node", str(Path(__file__).with_name("mixed.mjs"))),
@@ -61,9 +57,6 @@ _CALLS_PER_S: Final = 12.5
 _OPERATIONS: Final = ("create", "read", "login", "subject", "delete", "put")
 _MIX: Final = (*("login", "create", "read", "login", "delete", "put", "subject") * 4, "erase")
 _LOGINS: Final = ("login", "subject", "take")
-#: The time that calls get beyond their schedule. Each has a deadline of 10 s.
-_APPLICATION_TIMEOUT_S: Final = 120.0
-_FLOODED_DOCUMENTS: Final = 20
 #: Lets the supervisor notice a node that has exited because of its disk.
 _SETTLE_S: Final = 1.0
 
@@ -136,42 +129,11 @@ def _burst_plan(cluster: LocalCluster, helper: Client, burst: Burst) -> Plan:
     return Plan([_urls(cluster, burst.route)], calls)
 
 
-def _play(plans: Mapping[str, Plan], cause: Callable[[threading.Event], object]) -> None:
-    """Run each language's plan during a fault, and replace the plan's calls by their results."""
-    over, processes = threading.Event(), {}
-    with ExitStack() as stack:
-        threads = stack.enter_context(ThreadPoolExecutor(len(plans) + 1))
-        stack.callback(over.set)
-        for language, plan in plans.items():
-            processes[language] = process = subprocess.Popen(
-                _PROGRAMS[language],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                cwd=_ROOT,
-                bufsize=0,
-                # Linux can divide CPU time by session, and each node has its own.
-                start_new_session=True,
-            )
-            stack.enter_context(process)
-            stack.callback(process.kill)
-            assert process.stdin is not None
-            assert process.stdout is not None
-            process.stdin.write(msgspec.json.encode(plan) + b"\n")
-            expect(process.stdout.readline(), f"the {language} application warms up")
-        fault = threads.submit(cause, over)
-        timeout_s = _APPLICATION_TIMEOUT_S + max(plan.calls[-1].at_s for plan in plans.values())
-        outputs = threads.map(lambda each: each.communicate(b"\n", timeout_s), processes.values())
-        for (language, plan), (output, _) in zip(plans.items(), outputs, strict=True):
-            expect(processes[language].returncode == 0, f"the {language} application succeeds")
-            plan.calls = msgspec.json.decode(output, type=list[Call])
-    fault.result()
-
-
 def _run_case(cluster: LocalCluster, sickness: Sickness, name: str, seconds: float) -> list[_Row]:
     case, rows = CASES[name], []
     routes = _ROUTES if case.burst is None else (case.burst.route,)
     with Client(cluster.http_url("a2"), session=False) as helper:
-        documents = _create(helper, ["flood"] * _FLOODED_DOCUMENTS)
+        documents = _create(helper, ["flood"] * FLOODED_DOCUMENTS)
         # Two bursts at once would double the rate.
         for languages in [[*_PROGRAMS]] if case.burst is None else [[each] for each in _PROGRAMS]:
             plans = {
@@ -180,7 +142,9 @@ def _run_case(cluster: LocalCluster, sickness: Sickness, name: str, seconds: flo
                 else _mixed_plan(cluster, helper, seconds, number)
                 for number, language in enumerate(languages)
             }
-            _play(plans, lambda over: case.cause(Stage(cluster, sickness, documents, over)))
+            play(
+                _PROGRAMS, plans, lambda over: case.cause(Stage(cluster, sickness, documents, over))
+            )
             time.sleep(_SETTLE_S)
             if stopped := [node for node in cluster.nodes if node not in cluster.running()]:
                 cluster.start_in_background(*stopped)
@@ -284,21 +248,5 @@ def measure(names: Sequence[str], seconds: float) -> bool:
     expect(not missing(ENVOY) and shutil.which("node"), "Envoy and Node.js are installed")
     if RIVALS in names:
         names = [*dict.fromkeys([*names, *rivals.FAULTS])]
-    if is_network_private():
-        try:
-            return _measure_here(names, seconds)
-        except CannotSicken as error:
-            raise ClusterError(f"cannot make a node sick, because {error}") from error
-    expect(shutil.which("unshare") and shutil.which("ip"), "unshare and ip are installed")
-    # PostgreSQL refuses to run as root, so no other user becomes root in the namespace.
-    user = ["--map-current-user", "--keep-caps"] if os.geteuid() else []
     options = ["--only=sick", f"--seconds={seconds}", *(f"--case={name}" for name in names)]
-    script = "sh", "-c", 'ip link set lo up && exec "$@"', "sh", sys.executable
-    command = ["unshare", "--net", *user, *script, "-m", "scripts.failover", *options]
-    with subprocess.Popen(command, cwd=_ROOT, start_new_session=True) as process:
-        try:
-            return process.wait() == 0
-        finally:
-            # After SIGTERM, it stops the processes that it has started.
-            process.terminate()
-            process.wait()
+    return in_private_network(lambda: _measure_here(names, seconds), options)

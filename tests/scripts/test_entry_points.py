@@ -39,6 +39,7 @@ SMALLEST_RUNS = {
     "hardening": ("", "| instructions per call |", "valgrind"),
     "hosts.story": ("", "the stolen file's access", ""),
     "large": ("--documents 4", "export and load: ok", ""),
+    "logins.against": ("HEAD --rounds 1", "CPU µs", "node"),
     "mutants": ("--at kvnode/coordinator/quorum.py --count 1 --minutes 0.2", "mutant", ""),
     "package": ("", "dist/stele.pyz", ""),
     "programs": ("", "killed a1", "ccache haproxy npm"),
@@ -46,6 +47,7 @@ SMALLEST_RUNS = {
     "recovery.deletes": ("--documents 2000", "of the load", ""),
     "recovery.disasters": ("--count 1 --kills 1 --only directory --seed 0", "PASSED", ""),
     "recovery.losses": ("--count 4 --seed 0", "PASSED", "minio"),
+    "recovery.rollbacks": ("--count 1 --faults 1 --seed 0", "PASSED", ""),
     "scenarios": ("hints-delivered", "1 of 1 passed", ""),
     "upgrade": (f"{LAST_RELEASE.commit} sealing --regions 1 --documents 1000", ": passed", ""),
     "years.aging": ("--days 10 --logins 2 --users 5", "Last day to first", "cc"),
@@ -71,6 +73,7 @@ RUN_BY = {
     "hosts.stolen": "scripts/hosts/story.py",
     "install": "tests/packaging/test_package.py",
     "logins.application": "scripts/logins/events.py",
+    "logins.guide": "scripts/logins/recipes.py",
     "logins.mixed": "scripts/logins/sick.py",
     "programs.clients.django_cache_page": "scripts/programs/scenarios.py",
     "programs.clients.django_login": "scripts/programs/scenarios.py",
@@ -157,6 +160,14 @@ def test_logins_of_both_clients_outlast_a_sick_node(python):
         require(program)
     output = python("-m", "scripts.failover", "--only=sick", "--case=hang8", "--seconds=3")
     assert "No secret was lost" in output
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_recipes_of_all_clients_outlast_a_sick_node(python):
+    for program in ("envoy", "haproxy", "node", "nft", "ip", "unshare"):
+        require(program)
+    assert "PASSED" in python("-m", "scripts.failover", "--only=recipes", "--rounds=1")
 
 
 @pytest.mark.long

@@ -53,7 +53,7 @@ _PROGRAMS: Final = {
 _ROUTES: Final = ("direct", "Envoy")
 _CLIENTS_PER_ROUTE: Final = 4
 _CALLS_PER_S: Final = 12.5
-#: "subject" is a login whose secret has a subject. Its create is not hedged.
+#: "subject" is a login whose secret has a subject. Its create follows a probe.
 _OPERATIONS: Final = ("create", "read", "login", "subject", "delete", "put")
 _MIX: Final = (*("login", "create", "read", "login", "delete", "put", "subject") * 4, "erase")
 _LOGINS: Final = ("login", "subject", "take")

@@ -1,5 +1,6 @@
 """``stele serve --backup`` on an old, corrupt or replaced directory, and beside a live host."""
 
+import errno
 import os
 import shutil
 import signal
@@ -158,6 +159,17 @@ def test_heir_keeps_the_saved_ca_and_the_old_host_stays_stopped(host):
     prepare(host, "old", *BACKUP)
     host.start("old", "--backup", "new", "--take-over")
     assert read_manifest(host.root / "new").documents == 2
+
+
+def test_full_target_is_restored_unless_applications_could_reach_both_hosts(host, monkeypatch):
+    def reject_write(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(takeover, "amend_manifest", reject_write)
+    monkeypatch.setattr(takeover, "_POLL_INTERVAL_S", 0)
+    command = "serve", "new", *RESTORE, "--port", str(host.port), "--prepare-only"
+    assert "omit --ca-key" in host.stele(*command, "--ca-key=ca.key", exit_code=1)
+    assert "is prepared" in host.stele(*command)
 
 
 def test_ca_key_from_before_another_restore_is_rejected(host):

@@ -190,10 +190,14 @@ class _Start:
         with (
             translate_keyboard_interrupt(_RESUME_ADVICE),
             explain_write_errors(storage, UNREACHABLE_ADVICE),
-            self._unless_unwritable(),
         ):
-            backup = dataclasses.replace(backup, manifest=takeover.knock(storage, backup.manifest))
-            takeover.wait_for_silence(storage, backup.manifest)
+            try:
+                knocked = takeover.knock(storage, backup.manifest)
+            except takeover.Unwritable as error:
+                self._go_on_without_fence(error)
+            else:
+                takeover.wait_for_silence(storage, knocked)
+                backup = dataclasses.replace(backup, manifest=knocked)
         self._stop_refusing()
         return backup
 
@@ -237,20 +241,18 @@ class _Start:
         return Restoration(restored, backup.manifest)
 
     def _claim(self, backup: Backup, writer: str) -> Manifest:
-        storage, manifest = backup.storage, backup.manifest
-        with explain_write_errors(storage, UNREACHABLE_ADVICE), self._unless_unwritable():
-            manifest = takeover.claim(storage, manifest, writer)
-        return manifest
-
-    @contextmanager
-    def _unless_unwritable(self) -> Iterator[None]:
-        """A target that is full or read-only must not keep the data from coming back."""
         try:
-            yield
+            with explain_write_errors(backup.storage, UNREACHABLE_ADVICE):
+                return takeover.claim(backup.storage, backup.manifest, writer)
         except takeover.Unwritable as error:
-            problem = f"{error.problem}, so the old host is not fenced"
-            if self._host.inherits_ca:
-                raise CommandError(
-                    f"{problem}, and applications could reach both. Fix that, or omit --ca-key."
-                ) from error
-            self._report.warn(f"stele: {problem}. Make sure that it stays off.")
+            self._go_on_without_fence(error)
+            return backup.manifest
+
+    def _go_on_without_fence(self, error: takeover.Unwritable) -> None:
+        """A target that is full or read-only must not keep the data from coming back."""
+        problem = f"{error.problem}, so the old host is not fenced"
+        if self._host.inherits_ca:
+            raise CommandError(
+                f"{problem}, and applications could reach both. Fix that, or omit --ca-key."
+            ) from error
+        self._report.warn(f"stele: {problem}. Make sure that it stays off.")

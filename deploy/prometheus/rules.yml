@@ -439,7 +439,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the cluster is older than its backup, so it may serve erased documents"
+          summary: "the cluster is older than its backup, so it rejects clients or may serve erased documents"
           do: "Run `stele restore BACKUP`. If another cluster has written to that backup, stop one of the two instead."
       - alert: SteleBackupMissing
         expr: max by (stele_cluster) (stele_last_backup_timestamp_seconds) == 0

@@ -297,10 +297,13 @@ def recover_databases(call: Invocation) -> None:
     The old records are merged with the data stored since then, and nothing is deleted.
     """
     var, console, settings = call.var, call.console, call.cluster.file
+    advice = advice_to_take_back("NODE", "/var/lib/stele/NODE")
+    if var.has_grown:
+        paths = var.node_directory(FIRST_NODE).absolute(), var.node_file(FIRST_NODE).absolute()
+        advice += f". For {FIRST_NODE}, {advice_to_take_back(FIRST_NODE, *map(str, paths))}"
     var.require_local_cluster(
         "To recover a document, pass its id or --key. To recover a node's database, "
-        f"{advice_to_take_back('NODE', '/var/lib/stele/NODE')}. Then run `stele trust` if "
-        "`stele doctor` suggests it."
+        f"{advice}. Then run `stele trust` if `stele doctor` suggests it."
     )
     recoverable = {
         node.id: directories

@@ -103,7 +103,7 @@ def _query_node(
             trouble = make_finding("silent", name, why=process_error)
         elif process:
             trouble = make_finding("hangs", name, why=reason, log=quote_path(var.log_file(name)))
-        elif (var.root / "run").is_dir():
+        elif var.is_home_of(name):
             # The node belongs on this host, and has no process.
             trouble = make_finding("down", name)
         is_down = trouble.code in ("down", "taken")
@@ -228,12 +228,10 @@ def _load_balancer_findings(
 
 def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
     """Yield findings for local nodes with a missing database, or with leftover old databases."""
-    # Check for ``run``, because ``nodes`` may have disappeared with an unmounted disk.
-    if not (var.root / "run").is_dir():
-        return
+    own = [view for view in views if var.is_home_of(view.node.id)]
     lost = {
         view.node.id: str(var.node_directory(view.node.id))
-        for view in views
+        for view in own
         if view.state is NodeState.DOWN and not has_database(var.node_directory(view.node.id))
     }
     if lost and len(lost) == len(views):
@@ -246,7 +244,7 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
     else:
         yield from (make_finding("no-database", name, directory=at) for name, at in lost.items())
     is_served = any(view.state is NodeState.READY for view in views)
-    for view in views:
+    for view in own:
         name = view.node.id
         if recoverable := processes.recoverable_damaged_databases(var, name):
             severity = None if is_served else Severity.CRITICAL

@@ -95,3 +95,13 @@ def test_invalid_record_of_the_options_is_ignored(tmp_path, record):
 def test_rehearsal_keeps_no_backup():
     assert runner.find_backup(["--backup=a=b"]) == "a=b"
     assert runner.find_backup(["--backup", "b", "--rehearse"]) is None
+
+
+def test_first_host_is_the_home_of_its_own_node_only(tmp_path):
+    """Regression: its doctor reported a stopped peer as a node without a database."""
+    var = ClusterDirectory(tmp_path)
+    for name in ("run", "cluster.credentials"):
+        (tmp_path / name).mkdir()
+    assert var.is_home_of("a2")
+    (tmp_path / "operator.stele").touch()
+    assert (var.is_home_of("a1"), var.is_home_of("a2")) == (True, False)

@@ -136,10 +136,12 @@ def _is_any_due(call: Invocation, own: OperatorFile) -> bool:
 
 def _report_certificates_not_renewed(call: Invocation, own: OperatorFile, reports: Reports) -> None:
     """Name the certificates that ``stele renew`` cannot reach."""
-    call.report(
-        f"copies of {own.path.name}, such as the backup host's, keep their old certificate; "
-        "replace them with the new file"
-    )
+    # The follower of `stele serve` reads the file that was just renewed.
+    if call.var.served_backup is None:
+        call.report(
+            f"copies of {own.path.name}, such as the backup host's, keep their old certificate; "
+            "replace them with the new file"
+        )
     for finding in expiring_operator_file_findings(own, reports):
         message = describe_finding(finding)
         call.report(message.summary if finding.values["file"] == own.path.name else str(message))

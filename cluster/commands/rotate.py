@@ -246,7 +246,10 @@ def _describe_old_operator_files(progress: Progress) -> Iterator[Printable]:
     yield ""
     yield AutoFitTable(("old operator file in use", "client", "last used"), rows)
     fate = "no longer work" if progress.phase == "complete" else "stop working when you finish"
-    yield (f"\nReplace these files, which {fate}. Scheduled backups may depend on one of them.")
+    yield (
+        f"\nReplace these files, which {fate}. Scheduled backups may depend on one of them. A "
+        "follower whose file is already new leaves the list at its next update."
+    )
 
 
 def _describe_old_tokens(call: Invocation, progress: Progress) -> Iterator[Printable]:

@@ -93,22 +93,23 @@ class KeyFile:
     def __init__(self, read: Callable[[], BackupKeys], default: Path) -> None:
         self._read, self.keys = read, read()
         self._path = Path(self.keys.source or default)
-        self._version = self._read_version()
+        self._version = _read_version(self._path)
 
     def reload(self) -> bool:
         """Read the file if it has changed, and return whether it has. Raises UsageError."""
-        version = self._read_version()
+        version = _read_version(self._path)
         if version in (None, self._version):
             return False
         self.keys, self._version = self._read(), version
         return True
 
-    def _read_version(self) -> tuple[int, int, int] | None:
-        # A pipe cannot be read again, and a missing file must not turn encryption off.
-        if not self._path.is_file():
-            return None
-        status = self._path.stat()
-        return status.st_ino, status.st_size, status.st_mtime_ns
+
+def _read_version(path: Path) -> tuple[int, int, int] | None:
+    # A pipe cannot be read again, and a missing file must not turn encryption off.
+    if not path.is_file():
+        return None
+    status = path.stat()
+    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 class _Connections:
@@ -118,10 +119,14 @@ class _Connections:
         self._cluster, self._stack = cluster, ExitStack()
         self._client: BackupClient | None = None
         self._opened_at_s = -inf
+        self._operator_version: tuple[int, int, int] | None = None
 
     def open(self, *, renew: bool) -> BackupClient:
         """Return the client. Raises CommandError."""
         is_old = time.monotonic() - self._opened_at_s > _RECONNECT_INTERVAL_S
+        # Otherwise `stele rotate` would report an old operator file that has been replaced.
+        version = _read_version(self._cluster.var.credentials.cluster_file)
+        is_old = is_old or version != self._operator_version
         if self._client is None or self._client.errors_by_node or renew or is_old:
             self.close()
             try:
@@ -129,7 +134,7 @@ class _Connections:
                 self._client = self._stack.enter_context(BackupClient(self._cluster))
             except ConfigError as error:
                 raise CommandError(str(error)) from error
-            self._opened_at_s = time.monotonic()
+            self._opened_at_s, self._operator_version = time.monotonic(), version
         return self._client
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).parent
 SLOW_PATHS = (
-    *("chart", "cluster", "edge", "packaging", "prometheus", "scripts", "simulation"),
+    *("chart", "cluster", "edge", "incidents", "packaging", "prometheus", "scripts", "simulation"),
     # These compile C++, or start Node or Redis.
     *("native", "clients", "frameworks", "contract/test_unsynced_data.py"),
     *("http/test_other_language_clients.py", "redis/test_differential.py"),

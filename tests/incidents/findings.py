@@ -1,0 +1,332 @@
+"""An incident for each finding that is critical, or that can become so."""
+
+import os
+import re
+import socket
+import threading
+from contextlib import suppress
+
+from tests.incidents.sites import commands_in
+from tests.incidents.table import incident
+from tests.support.certificates import backdate
+from tests.support.layered_backups import flip_bit
+
+#: The catalog lists these as warnings, but their severity rises with the problem.
+ESCALATING = {
+    *("certificate", "clock", "edge-skips", "links", "links-of", "recoverable", "rotation-lagging"),
+}
+#: Why no incident provokes a finding.
+NOT_PROVOKED = {
+    "silent": "it is the fallback for an error that has no other code, and advises as `down` does",
+    "moved": "it needs two hosts that swap addresses, but a node listens only at its own",
+    "unknown-host": "it needs control over DNS, and its advice has no command",
+    "edge-idle": "only `stele status` shows it, beside the findings about the nodes",
+    "edge-skips": "it needs a firewall between a local Envoy and its nodes",
+    "removals": "only a bug in Stele causes it",
+    "disk": "tests/cluster/test_disks.py fills and frees a disk; the advice has no command",
+    "clock": "tests/cluster/test_shifted_clocks.py corrects a clock; the advice has no command",
+    "damage-left": "tests/cluster/test_advice.py follows its advice, for `stele up`",
+    "damage-quarantined": "tests/cluster/test_advice.py follows its advice, for `stele up`",
+}
+
+
+@incident("down", "up serve hosts service grown", quick="serve")
+def stopped_node(site):
+    for node in {site.nodes[0], site.nodes[-1]}:
+        site.stop(node)
+        start, show_log = commands_in(site.advice("down"))
+        site.follow(show_log)
+        site.follow(start)
+        site.wait_until_healthy()
+
+
+@incident("not-ready", "up hosts")
+def lost_majority(site):
+    site.stop("a2", "a3")
+    assert "once enough other nodes are up" in site.advice("not-ready")
+    for advice in re.findall(r"\[down\]\n(.*)", site.stele("doctor", exit_code=1)):
+        site.follow(commands_in(advice)[0])
+
+
+@incident("taken", "up")
+def other_cluster_on_the_port(site):
+    site.stop("a1")
+    site.sh(f"stele up --cluster other --nodes=1 --regions=1 --port-base={site.port_base}")
+    assert "stop the other cluster" in site.advice("taken")
+    site.sh("stele clean --cluster other")
+    site.follow_advice("down")
+
+
+@incident("hangs", "up serve service")
+def paused_node(site):
+    site.sh(f"kill -STOP {(pid := site.pid('a1'))}")
+    site.follow_advice("hangs")
+    site.sh(f"kill -CONT {pid}")
+
+
+@incident("swallowed", "hosts")
+def paused_host(site):
+    site.sh(f"kill -STOP {site.pid('a3')}")
+    site.follow(commands_in(site.advice("swallowed"))[1])
+
+
+@incident("broken-off", "hosts")
+def port_that_closes_connections(site):
+    site.stop("a3")
+    node = site.var.settings().node[-1]
+
+    def close_connections(listener):
+        with suppress(OSError):
+            while True:
+                with listener.accept()[0] as connection:
+                    connection.recv(1)
+
+    with socket.create_server((node.host, node.ops_port)) as listener:
+        (closer := threading.Thread(target=close_connections, args=[listener])).start()
+        try:
+            commands = commands_in(site.advice("broken-off"))
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+            closer.join()
+    for command in commands:
+        site.follow(command)
+
+
+@incident("unreachable no-route heard links links-of", "grown")
+def network_faults(site):
+    site.net.cut(site.hosts["a3"].name)
+    assert "no firewall blocks" in site.advice("unreachable")
+    site.net.reconnect(site.hosts["a3"].name)
+    for port, code in ((8082, "heard"), (8081, "links(?:-of)?")):
+        site.wait_until_healthy()
+        site.block_port(site.hosts["a3"].name, port)
+        assert "check the network and firewalls" in site.advice(code)
+        site.unblock(site.hosts["a3"].name)
+    site.hosts["a3"].power_off()
+    assert "check that the host is up" in site.advice("no-route")
+    site.hosts["a3"].boot()
+
+
+def _expire(site, file):
+    owner = file.stat()
+    backdate(site.var, file, file, days_left=-1)
+    os.chown(file, owner.st_uid, owner.st_gid)
+
+
+@incident("barred certificate", "secure-up serve hosts service")
+def expired_operator_certificate(site):
+    _expire(site, site.var.credentials.cluster_file)
+    site.follow_advice("barred")
+
+
+@incident("barred", "secure-up hosts")
+def expired_node_certificate(site):
+    _expire(site, site.node_file("a1") if site.var.is_remote else site.var.node_file("a1"))
+    site.follow_advice("barred")
+
+
+@incident("hellos", "hosts")
+def node_file_of_another_cluster(site):
+    site.stop("a3")
+    site.create("other")
+    site.spawn("a3", "run", "other/a3.stele", "--directory", "disks/other")
+    assert "its own node file from this cluster" in site.advice("hellos")
+    site.stop("a3")
+    site.start("a3")
+
+
+def _read_with_token(site, file):
+    node, authority = site.var.settings().node[0], f"{site.directory}/ca.crt"
+    if not site.var.is_remote:
+        authority = f"{site.directory}/cluster.credentials/ca.crt"
+    return site.sh(
+        f"curl -s --noproxy '*' -o /dev/null -w '%{{http_code}}' --cacert {authority} "
+        f'--oauth2-bearer "$(cat {file})" https://{node.host}:{node.http_port}/objects/absent'
+    )
+
+
+def _token_file(site, name):
+    return f"/etc/stele/tokens/{name}" if site.has_service else f"{name}.token"
+
+
+@incident("token-expired", "secure-up serve hosts service")
+def expired_token(site):
+    file = _token_file(site, "brief")
+    site.stele("token", "new", "brief", "--tenant=shop", "--days=0.0001", f"--file={file}")
+    site.wait(lambda: _read_with_token(site, file) != "401")
+    (renew,) = (c for c in commands_in(site.advice("token-expired")) if "token renew" in c)
+    site.follow(renew, FILE=file)
+    assert _read_with_token(site, file) == "404"
+    # The renewed token lasts for seconds too.
+    site.stele("token", "revoke", "brief")
+    site.sh(f"rm {file}")
+
+
+@incident("rotation", "service")
+def rotation_with_a_token_in_use(site):
+    file = _token_file(site, "web")
+    site.stele("token", "new", "web", "--tenant=shop", f"--file={file}")
+    assert _read_with_token(site, file) == "404"
+    site.stele("rotate", "start")
+    printed = site.stele("rotate", "finish", exit_code=1)
+    (renew,) = (line for line in printed.splitlines() if line.startswith("  stele token"))
+    assert "token renew" in renew
+    site.follow(renew)
+    assert _read_with_token(site, file) == "404"
+    site.wait(lambda: site.try_stele("rotate", "finish")[0])
+    assert _read_with_token(site, file) == "404"
+
+
+@incident("rotation-missed rotation-lagging", "hosts")
+def node_that_misses_a_rotation(site):
+    site.stop("a3")
+    site.stele("rotate", "start", "--force", exit_code=None)
+    site.start("a3")
+    site.follow_advice("rotation-lagging")
+    site.stop("a3")
+    site.stele("rotate", "finish", "--force", exit_code=None)
+    site.stele("rotate", "start", "--force", exit_code=None)
+    site.stele("rotate", "finish", "--force", exit_code=None)
+    site.start("a3")
+    site.follow_advice("rotation-missed")
+
+
+@incident("clock-back", "shifted-clock")
+def clock_that_was_set_back(site):
+    site.shift_clock(-60)
+    site.follow_advice("clock-back")
+
+
+@incident("removed", "up serve service")
+def files_replaced_under_a_running_node(site):
+    data = site.data("a1")
+    site.sh(f"cp -a {data} {data}.copy; rm -r {data}; mv {data}.copy {data}")
+    _follow_repair(site, "removed")
+    _accept_copied_files(site)
+
+
+@incident("no-database", "up grown")
+def lost_disk(site):
+    site.stop("a1")
+    site.sh(f"rm -r {site.data('a1')}")
+    site.follow_advice("no-database")
+
+
+def _follow_repair(site, code):
+    """Without a service, a command that repairs the node of ``stele serve`` cannot start it."""
+    printed = site.follow_advice(code, exit_code=None)
+    if "start it with" in printed:
+        site.follow(commands_in(printed.partition("start it with")[2])[0])
+    return printed
+
+
+@incident("no-databases", "serve service")
+def lost_disk_of_one_host(site):
+    site.stop("a1")
+    site.sh(f"rm -r {site.directory}/nodes")
+    assert "is restored from" in _follow_repair(site, "no-databases")
+
+
+@incident("no-databases", "up", is_harmless=False)
+def lost_disks(site):
+    site.stop(*site.nodes)
+    site.sh(f"rm -r {site.directory}/nodes")
+    create, restore = commands_in(site.advice("no-databases"))
+    # The default ports may be in use here.
+    site.follow(
+        f"{create} --regions=1 --port-base={site.port_base} --config=config.toml", NEW="new"
+    )
+    site.follow(restore, NEW="new")
+    site.directory = "new"
+    site.start_follower()
+
+
+@incident("recoverable", "serve service")
+def copy_of_a_running_node(site):
+    """Its key files are newer than its tables. The start sets it aside, and restores the backup."""
+    data = site.data("a1")
+    site.sh(f"cp -a {data} torn")
+    site.write()
+    site.write()
+    site.stop("a1")
+    site.sh(f"cp -a {data}/KEYS.* torn; rm -r {data}; mv torn {data}")
+    site.start("a1")
+    site.wait(lambda: site.try_stele("get", "--key", "kept0")[0])
+    assert "has recovered its data" in _follow_repair(site, "recoverable")
+    site.sh(f"rm -r {data}/damaged-*")
+
+
+@incident("copies-silent", "up hosts")
+def only_intact_copy_is_down(site):
+    site.stop(*site.nodes)
+    _corrupt(site, "a2", "a3")
+    site.start("a2", "a3")
+    advice = site.advice("copies-silent")
+    assert "trust" not in advice
+    site.follow(commands_in(advice)[0])
+
+
+def _corrupt(site, *nodes):
+    for node in nodes:
+        for file in site.path(site.data(node)).rglob("MANIFEST-*"):
+            file.write_bytes(bytes(file.stat().st_size))
+
+
+@incident("copies-doubted", "up hosts", is_harmless=False)
+def all_copies_corrupt(site):
+    site.stop(*site.nodes)
+    _corrupt(site, *site.nodes)
+    site.start(*site.nodes)
+    site.follow_advice("(?:copies-doubted|backup-closed)")
+
+
+@incident("backup-closed backup-ahead", "up hosts", is_harmless=False)
+def all_disks_rolled_back(site):
+    site.snapshot()
+    site.roll_back()
+    site.start(*site.nodes)
+    site.follow_advice("backup-(?:closed|ahead)")
+    _accept_copied_files(site)
+
+
+def _accept_copied_files(site):
+    while "[copy]" in site.stele("doctor", exit_code=None):
+        site.follow(commands_in(site.advice("copy"))[-1])
+
+
+@incident("backup-damaged", "up serve hosts service")
+def corrupt_backup(site):
+    # The follower would heal its backup before the doctor is asked.
+    site.sh(f"kill -STOP {(follower := site.follower_pid())}")
+    files = (file for file in site.path(site.backup).glob("*/*") if "index" not in file.name)
+    flip_bit(max(files, key=lambda file: file.stat().st_size), 800)
+    site.stele("backup", "verify", site.backup, exit_code=1)
+    heal = commands_in(site.advice("backup-damaged"))[0]
+    site.sh(f"kill -CONT {follower}")
+    site.follow(heal)
+    site.stele("backup", "verify", site.backup)
+
+
+@incident("region-silent region-lost", "two-regions")
+def paused_region(site):
+    """An outage of seconds gets no irreversible advice."""
+    site.sh(f"kill -STOP {(pid := site.pid('b1'))}")
+    assert "check that its hosts are up" in site.advice("region-(?:silent|lost)")
+    assert "check that its hosts are up" in site.advice("region-lost")
+    assert "region gone" not in site.stele("doctor", exit_code=1)
+    site.sh(f"kill -CONT {pid}")
+
+
+@incident("regions-gone", "two-regions", is_harmless=False)
+def regions_that_declared_each_other_gone(site):
+    site.stop("b1")
+    site.stele("region", "gone", "b", "--yes", exit_code=None)
+    site.stop("a1")
+    site.start("b1")
+    site.stele("region", "gone", "a", "--yes", exit_code=None)
+    site.start("a1")
+    back = commands_in(site.advice("regions-gone"))[0]
+    for region in "ab":
+        site.follow(back.replace(" back a", f" back {region}"), exit_code=None)
+    trust = commands_in(site.advice("copies-doubted"))[-1]
+    site.follow(commands_in(site.follow(trust, exit_code=1))[0])

@@ -1,0 +1,113 @@
+"""Hosts that ``stele install`` has set up on Debian, with the real systemd and ssh."""
+
+import os
+import shlex
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+from cluster.directory import ClusterDirectory
+from scripts.guide import story
+from scripts.guide.machines import build_image
+from scripts.guide.setting import FIRST, TARGET, Setting, Supplies
+from scripts.hosts.network import network
+from tests.incidents.sites import Site
+from tests.support.project import ROOT
+
+#: ``make incidents`` sets it to the directory that keeps Debian's image.
+CACHE_VARIABLE = "STELE_GUIDE_CACHE"
+_SEPARATOR = "-- standard error --\n"
+
+
+class Service(Site):
+    """One host, whose operator is root."""
+
+    poll_interval_s = 2.0
+    is_served = has_service = True
+    #: For the clusters that an incident creates beside the service's.
+    port_base = 20_000
+
+    def __init__(self, root):
+        super().__init__()
+        self.root, self.directory, self.backup = root, "/var/lib/stele", TARGET
+        self._stack = ExitStack()
+
+    def open(self):
+        cache = Path(os.environ[CACHE_VARIABLE]).absolute()
+        cache.mkdir(parents=True, exist_ok=True)
+        build_image(cache / "debian")
+        supplies = Supplies(cache / "debian", ROOT / "dist/stele.pyz", cache)
+        self.net = self._stack.enter_context(network())
+        self.setting = Setting(self.net, self.root, supplies, self._stack)
+        self.host = self.setting.new_host("a1", FIRST)
+        self.sh(f"python3 stele.pyz install --backup {TARGET} --name {FIRST} --interval 1")
+
+    @property
+    def var(self):
+        return ClusterDirectory(self.path(self.directory))
+
+    def path(self, name):
+        return self.host.path(str(Path("/root", name)))
+
+    def run(self, script):
+        done = self.host.try_run(script)
+        return done.returncode, done.stdout
+
+    def try_stele(self, *words, content=""):
+        command = f"printf %s {shlex.quote(content)} > input; stele {shlex.join(words)} < input"
+        code, output = self.run(
+            f"trap 'echo \"{_SEPARATOR}\"; cat errors' EXIT; {command} 2>errors"
+        )
+        out, _, err = output.partition(f"{_SEPARATOR}\n")
+        return code, out, err
+
+    def stop(self, *_):
+        self.sh("systemctl stop stele")
+
+    def start(self, *_):
+        self.sh("systemctl start stele")
+
+    def refusal(self):
+        """Start the service, and return the end of its log."""
+        return self.stele("up", exit_code=1)
+
+    def close(self):
+        self._stack.close()
+
+
+class Grown(Service):
+    """That host after ``stele add``, with two more."""
+
+    nodes = ("a1", "a2", "a3")
+
+    def open(self):
+        super().open()
+        self.sh("stele token new shop --tenant shop --allow create,read,delete,read-subjects,"
+                "share,take --file /etc/stele/tokens/shop")  # fmt: skip
+        self.setting.set_up_application(self.host)
+        self.hosts = dict(
+            zip(self.nodes, [self.host, *story.grow(self.setting, self.host)], strict=True)
+        )
+
+    def stop(self, *nodes):
+        for node in nodes:
+            self.hosts[node].run("systemctl stop stele")
+
+    def start(self, *nodes):
+        for node in nodes:
+            self.hosts[node].run("systemctl start stele")
+
+    def block_port(self, node, port):
+        """Drop what arrives at a port, and what leaves for it. ``net.reconnect`` undoes that."""
+        chains = "".join(
+            f"chain {hook} {{\ntype filter hook {hook} priority 0;\ntcp dport {port} drop\n}}\n"
+            for hook in ("input", "output")
+        )
+        rules = f"table inet blocked {{\n{chains}}}\n"
+        subprocess.run(self.net.on(node, ["nft", "-f", "-"]), input=rules, text=True, check=True)
+
+    def unblock(self, node):
+        subprocess.run(self.net.on(node, ["nft", "delete", "table", "inet", "blocked"]), check=True)
+
+
+SYSTEMD_SITES = {"service": Service, "grown": Grown}

@@ -16,13 +16,17 @@ def run(release: Release, *options: str) -> str:
     return release.kubectl("exec", pod, "--", "sh", "-c", script, "sh", *options)
 
 
+def _findings(release: Release, *codes: str) -> list[Object]:
+    findings = json.loads(run(release, "--output=json") or "{}").get("findings", ())
+    return [finding for finding in findings if finding["code"] in codes]
+
+
 def wait_for(release: Release, *codes: str) -> Object:
     """Wait until the doctor reports one of these findings, and return it."""
     found: list[Object] = []
 
     def is_reported() -> bool:
-        findings = json.loads(run(release, "--output=json") or "{}").get("findings", ())
-        found.extend(finding for finding in findings if finding["code"] in codes)
+        found.extend(_findings(release, *codes))
         return bool(found)
 
     until(f"the doctor reports {' or '.join(codes)}", is_reported)
@@ -38,15 +42,23 @@ def follow(release: Release, shell: Shell, *codes: str, containing: str = "") ->
     return shell.run(commands[:1])
 
 
-def wait_until_passes(release: Release) -> None:
-    """Wait until the doctor passes, and the follower has completed another update."""
+def wait_until_passes(release: Release, shell: Shell) -> None:
+    """Wait until the doctor passes, and the follower has completed another update.
+
+    Meanwhile, confirm copied files and lost disks with the commands that the doctor prints.
+    """
     tools = ("exec", f"deployment/{NAME}-tools", "--", "stele")
 
     def followed_to_ms() -> int:
         nodes = json.loads(release.kubectl(*tools, "status", "--output=json"))["nodes"]
         return min(node["status"]["followed_backup"]["complete_to_ms"] or 0 for node in nodes)
 
-    until("the doctor passes", lambda: release.kubectl(*tools, "doctor"))
+    def passes() -> str:
+        for finding in _findings(release, "copy", "unwiped"):
+            shell.run(advice_in(finding["do"])[-1:])
+        return release.kubectl(*tools, "doctor")
+
+    until("the doctor passes", passes)
     before_ms = followed_to_ms()
     until("the backup follows", lambda: followed_to_ms() > before_ms)
     say("the doctor passes, and the backup follows")

@@ -57,7 +57,7 @@ s3.put_object(Bucket=bucket, Key=key, Body=bytes(content))
 """
 
 
-def install_with_follower(release: Release) -> None:
+def install_with_follower(release: Release, shell: Shell) -> None:
     """Install without a backup, then with a wrong S3 key, and correct only the key's Secret."""
     release.gitops = True
     release.deploy()
@@ -71,12 +71,17 @@ def install_with_follower(release: Release) -> None:
     doctor.wait_for(release, "no-backup")
     expect("nothing needs" not in doctor.run(release), "the doctor does not approve of that")
     expect(not release.get(FOLLOWER)["status"].get("readyReplicas"), "the follower is not ready")
+    expect(release.uids() == before, "no node restarts for a new backup")
+    stop(release, f"statefulset/{NAME}", "node")
+    release.submit({})
+    # Without a follower's verdict, the nodes would wait for 300 seconds.
+    release.kubectl("rollout", "status", f"statefulset/{NAME}", "--timeout=200s")
+    say("the cluster opens although its backup is unreachable")
     release.replace_secret("s3", key)
     release.kubectl("rollout", "status", FOLLOWER, f"--timeout={TIMEOUT_S}s")
     say("the corrected S3 key has reached the follower")
     until("it reaches the tools", partial(_in_tools, release, "stele backup verify BACKUP"))
-    expect(release.uids() == before, "no node restarts for a new backup")
-    doctor.wait_until_passes(release)
+    doctor.wait_until_passes(release, shell)
 
 
 def _in_tools(release: Release, script: str) -> str:
@@ -146,7 +151,7 @@ def _take_snapshots(release: Release, shell: Shell) -> None:
     advice_in(doctor.wait_for(release, "backup-wait")["do"])
     _expect_closed(release)
     shell.run(["apply"], in_namespace=True)
-    doctor.wait_until_passes(release)
+    doctor.wait_until_passes(release, shell)
 
 
 def _expect_closed(release: Release) -> None:
@@ -157,14 +162,6 @@ def _expect_closed(release: Release) -> None:
 
 def _put_snapshots_back(release: Release) -> None:
     _on_stopped_volumes(release, f"rm -r {NAME}-* && tar -xf snapshot.tar && rm snapshot.tar")
-
-
-def _restore_snapshots(release: Release, shell: Shell) -> None:
-    """Restore as the doctor advises, and answer its warnings about the copied files."""
-    doctor.follow(release, shell, "backup-closed")
-    for _ in _PODS:
-        doctor.follow(release, shell, "copy", containing="trust")
-    doctor.follow(release, shell, "unwiped")
 
 
 def _delete_release(release: Release) -> None:
@@ -191,7 +188,7 @@ def _rehearse(release: Release, shell: Shell) -> None:
     expect(has == [False, True], "the rehearsal has the documents, except the erased ones")
     release.uninstall("drill")
     release.kubectl("delete", "pvc,secret", "--selector=app.kubernetes.io/instance=drill")
-    doctor.wait_until_passes(release)
+    doctor.wait_until_passes(release, shell)
 
 
 def _salvage(release: Release, shell: Shell) -> None:
@@ -215,7 +212,7 @@ def move_backup(release: Release, shell: Shell, url: str) -> None:
 def behind(setup: Setup) -> bool:
     """Put snapshots back, delete and apply the release, rehearse a restore, and salvage."""
     with namespace("behind", setup) as release, operator_shell(release) as shell:
-        install_with_follower(release)
+        install_with_follower(release, shell)
         clients.start_pod(release)
         erased = clients.create_about(release, "user:42")
         _take_snapshots(release, shell)
@@ -227,15 +224,17 @@ def behind(setup: Setup) -> bool:
                 lose(release)
                 _start_behind(release)
                 restore()
-                doctor.wait_until_passes(release)
+                doctor.wait_until_passes(release, shell)
             wrong = clients.wrong_documents(release, written)
             say(f"{wrong} of {len(documents_of(written)):,} documents are wrong")
             return wrong
 
-        wrong = recover(_put_snapshots_back, partial(_restore_snapshots, release, shell))
+        wrong = recover(
+            _put_snapshots_back, partial(doctor.follow, release, shell, "backup-closed")
+        )
         wrong += recover(_delete_release, partial(shell.follow, runbook.BEHIND))
         _rehearse(release, shell)
         _salvage(release, shell)
-        doctor.wait_until_passes(release)
+        doctor.wait_until_passes(release, shell)
         expect(clients.send(release, erased)[0] != 200, "a salvage brings no erased person back")
         return not wrong

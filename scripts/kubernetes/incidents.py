@@ -34,7 +34,7 @@ def _in_node(release: Release, script: str) -> None:
 
 def _hang(release: Release, shell: Shell) -> None:
     _in_node(release, f"kill -STOP {_NODE_PID}")
-    doctor.follow(release, shell, "swallowed", "silent", "heard", containing="delete pod")
+    doctor.follow(release, shell, "swallowed", "silent", containing="delete pod")
 
 
 def _crash(release: Release, shell: Shell) -> None:
@@ -53,7 +53,7 @@ def _crash(release: Release, shell: Shell) -> None:
 
 def _remove_database(release: Release, shell: Shell) -> None:
     _in_node(release, f"rm -r {_DATA}")
-    doctor.follow(release, shell, "removed", "no-database")
+    doctor.follow(release, shell, "unwiped")
 
 
 def _lose_volume(release: Release, shell: Shell) -> None:
@@ -75,7 +75,8 @@ def _lose_two_volumes_while_a_node_hangs(release: Release, shell: Shell) -> None
     _in_node(release, f"kill -STOP {_NODE_PID}")
     others = sorted(release.pods().keys() - {_POD})
     release.kubectl("delete", *(f"{kind}{pod}" for pod in others for kind in ("pvc/data-", "pod/")))
-    doctor.follow(release, shell, "copies-silent", containing="delete pod")
+    doctor.wait_for(release, "backup-wait")
+    doctor.follow(release, shell, "swallowed", "silent", containing="delete pod")
 
 
 def _miss_rotation(release: Release, shell: Shell) -> None:
@@ -129,11 +130,11 @@ def _lose_backup_key(release: Release, shell: Shell) -> None:
 def _lose_creates(release: Release, shell: Shell) -> None:
     """Lose all volumes before anything was deleted, which leaves the cluster open."""
     kept = clients.create_about(release, "user:7")
-    doctor.wait_until_passes(release)
+    doctor.wait_until_passes(release, shell)
     pods = release.pods()
     release.kubectl("delete", *(f"pvc/data-{pod}" for pod in pods), *(f"pod/{pod}" for pod in pods))
     doctor.follow(release, shell, "backup-ahead", "backup-closed")
-    doctor.wait_until_passes(release)
+    doctor.wait_until_passes(release, shell)
     expect(clients.send(release, kept)[0] == 200, "the document is restored")
 
 
@@ -156,14 +157,14 @@ def incidents(setup: Setup) -> bool:
     with namespace("incidents", setup) as release, operator_shell(release) as shell:
         # The kubelet would restart a node that hangs before the doctor has seen it.
         release.values["livenessProbe"] = {"failureThreshold": 1000}
-        install_with_follower(release)
+        install_with_follower(release, shell)
         clients.start_pod(release)
         _lose_creates(release, shell)
         release.kubectl("delete", "pod", clients.POD)
 
         def recover(provoke_and_follow: Callable[[Release, Shell], None]) -> None:
             provoke_and_follow(release, shell)
-            doctor.wait_until_passes(release)
+            doctor.wait_until_passes(release, shell)
 
         with clients.inside(release) as load:
             written, monitor = clients.write_ledger(release), LoadMonitor({"inside": load})

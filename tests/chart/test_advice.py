@@ -182,6 +182,14 @@ def test_the_word_backup_names_the_releases_backup(stele, command):
     assert advice_in(stele(*command.split()), cites=runbook.LOST_RELEASE) == []
 
 
+def test_failed_verification_advises_healing_in_the_tools_pod(stele, monkeypatch):
+    monkeypatch.setattr(backup.backup_damage, "tell_cluster", MagicMock())
+    monkeypatch.setattr(backup.backup_damage, "damage_reports", MagicMock())
+    next(Path("own").rglob("*.jsonl*")).write_text("corrupt")
+    (command,) = runbook.suggested_commands(stele("backup", "verify", "BACKUP"))
+    assert command == f"kubectl --namespace prod exec {TOOLS} backup {Path.cwd()}/own --heal"
+
+
 @pytest.mark.usefixtures("stele")
 def test_followers_refusal_names_the_value_that_passes_its_option():
     with pytest.raises(lineage.FollowingRefused) as refused:

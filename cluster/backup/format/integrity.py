@@ -66,8 +66,8 @@ def check_backup_intact(backup: Backup, outcome: str = "nothing was restored") -
             advice = (
                 "Fix that, or use another copy of the backup."
                 if is_access_failure(fault)
-                else "Use another copy of the backup. Without one, the option --salvage of `stele "
-                "restore` and `stele serve` restores all that is safe."
+                else "Use another copy of the backup. Without one, restore with --salvage, which "
+                "recovers all that is safe."
             )
             raise UnusableBackup(f"{backup.storage}/{file.name} {fault}, so {outcome}. {advice}")
     return replace(backup, is_verified=True)

@@ -81,6 +81,9 @@ class Proxy:
         if self._numbers is None or identity in self._earlier_requests:
             self._earlier_requests.add(identity)
             return self._forward(request)
+        if request.startswith(b"GET /probe "):
+            # The fault of the first request is meant for the call itself, as in a release.
+            return self._network(self, 1, lambda: self._forward(request))
         number = next(self._numbers)
         response = self._network(self, number, lambda: self._forward(request))
         if number:

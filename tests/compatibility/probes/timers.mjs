@@ -60,7 +60,12 @@ async function send(url, { method, headers, body }) {
 
 async function recordResponse({ url, steps: [preparation, call] }) {
   let latest;
-  globalThis.fetch = async (...given) => (latest = await send(...given));
+  globalThis.fetch = async (target, init) => {
+    const response = await send(target, init);
+    // The loser of a probe can arrive after the call's own response.
+    if (!target.endsWith("/probe")) latest = response;
+    return response;
+  };
   const [client, evaluate] = [new Stele(url, PATIENT), evaluator()];
   const prepared = await evaluate(client, preparation);
   await Promise.allSettled([evaluate(client, call, prepared)]);

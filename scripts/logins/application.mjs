@@ -1,12 +1,15 @@
 // The JavaScript counterpart of application.py, with the same arguments and output.
 import { randomUUID } from "node:crypto";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
-import { Stele, SteleError } from "../../deploy/javascript/stele.mjs";
+
+// The variable names the source tree of another release.
+const tree = process.env.CLIENT_TREE ?? "../..";
+const { Stele, SteleError } = await import(`${tree}/deploy/javascript/stele.mjs`);
 
 const LOGINS_PER_DOCUMENT = 5;
 const purpose = "login link";
 const [loginsPerSecond, ...urls] = process.argv.slice(2);
-const store = new Stele(urls);
+const store = new Stele(urls, { token: process.env.STELE_TOKEN });
 
 async function logIn(user, result) {
   const made = await store.secrets.create(user, { purpose, ttlSeconds: 900, subjects: [user] });

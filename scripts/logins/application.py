@@ -1,11 +1,13 @@
 """Runs the manual's login link at a fixed rate, until its standard input is closed.
 
 The arguments are the logins per second and the URLs. Every fifth login also creates, reads and
-deletes a plain document. Each result is printed as a line of JSON.
+deletes a plain document. Each result is printed as a line of JSON. A secure cluster needs the
+variables STELE_TOKEN and NODE_EXTRA_CA_CERTS.
 """
 
 import asyncio
 import logging
+import os
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -15,7 +17,7 @@ from uuid import uuid4
 
 import msgspec
 
-from docservice.client import AsyncClient, SteleError
+from docservice.client import AsyncClient, Options, SteleError
 
 _PURPOSE: Final = "login link"
 _LOGINS_PER_DOCUMENT: Final = 5
@@ -58,7 +60,10 @@ async def _report(
 
 
 async def _run(logins_per_s: int, urls: list[str]) -> None:
-    async with AsyncClient(urls) as store, asyncio.TaskGroup() as tasks:
+    options = Options()
+    if urls[0].startswith("https:"):
+        options = Options(token=os.environ["STELE_TOKEN"], ca=os.environ["NODE_EXTRA_CA_CERTS"])
+    async with AsyncClient(urls, **options) as store, asyncio.TaskGroup() as tasks:
         closed, started_s = tasks.create_task(asyncio.to_thread(sys.stdin.read)), time.monotonic()
         for number in count():
             await asyncio.sleep(started_s + number / logins_per_s - time.monotonic())

@@ -61,13 +61,18 @@ def install_release(release: Release, directory: Path) -> Environment:
     """Build and install a release from the git history, unless it is already installed."""
     target = directory.resolve() / f"stele-{release.commit}"
     if not target.exists():
-        tree = target.with_name(f"tree-{release.commit}")
+        tree = source_of(release, directory)
         tree.mkdir(parents=True, exist_ok=True)
         archive = tree.with_suffix(".tar")
         run(["git", "archive", "--output", archive, release.commit], ROOT)
         run(["tar", "--extract", "--file", archive], tree)
         _install(tree, target)
     return _activate(target)
+
+
+def source_of(release: Release, directory: Path) -> Path:
+    """Return the source tree of a release that ``install_release`` has installed."""
+    return directory.resolve() / f"tree-{release.commit}"
 
 
 def _install(tree: Path, target: Path) -> Path:

@@ -2,6 +2,7 @@
 
 __main__.py   the list of checks: ``make upgrade-check``
 rolling.py    a cluster of the last release is upgraded and rolled back under load
+logins.py     logins with the clients of both releases during that upgrade
 large.py      twelve nodes are upgraded under load, and keep their partitions
 sealing.py    a large cluster is upgraded, and converts its files while nodes are killed
 wrapping.py   those kills, during the wrapping of the key files and during rotations

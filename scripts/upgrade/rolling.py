@@ -1,6 +1,7 @@
 """Upgrades a cluster under load, rolls it back, upgrades it again, and finalizes it.
 
-The workload runs throughout, and no request may fail.
+The workload runs throughout, and no request may fail. Neither may a login with the clients of
+this tree, or with those of the release that is upgraded.
 """
 
 import os
@@ -12,13 +13,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from scripts.package import ROOT
 from scripts.stage.cluster import redis_config
 from scripts.stage.final import Files
 from scripts.stage.load import running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import Release, install_release
+from scripts.stage.releases import Release, install_release, source_of
 from scripts.stage.report import print_raw
+from scripts.upgrade.logins import running_logins
 from scripts.upgrade.refusal import check_refusals
 
 _NEW: Final = os.environ
@@ -65,12 +68,15 @@ def check_rolling_upgrade(
             consistency="quorum",
             pause_s=_PAUSE_S,
         )
-        with running_load(target) as load:
+        # The format of an earlier release has no secrets.
+        trees = {} if earlier else {"this tree": ROOT, peer.commit: source_of(peer, builds)}
+        with running_load(target) as load, running_logins(cluster, trees) as end_logins:
             monitor = LoadMonitor({"clients": load})
             for name, action in steps.items():
                 monitor.run_step(name, action)
+            has_logged_in = end_logins()
             monitor.run_step("secrets are required", load.require_secrets)
             directories = [*map(cluster.var.node_directory, cluster.nodes)]
             files = Files(lambda: directories, _ERASURE_DEADLINE_S)
             passed = monitor.end(partial(cluster.wait_converged, TIMEOUT_S), files)
-            return passed and not monitor.failures
+            return passed and has_logged_in and not monitor.failures

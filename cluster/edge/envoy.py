@@ -327,6 +327,7 @@ def _retry_settings_by_request(
     soon, late = map(
         repeatable, (policy.HEDGED_REQUEST_DELAY_S, policy.late_hedge_delay_s(settings))
     )
+    yield request_matchers(policy.PROBE), late
     yield [regex_matcher(":method", "|".join(policy.READ_METHODS))], soon
     for write in policy.repeatable_writes(settings):
         yield request_matchers(write), late if write.may_wait_for_region else soon

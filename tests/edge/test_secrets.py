@@ -7,7 +7,7 @@ import pytest
 
 from cluster.edge.policy import FAILURES_BEFORE_EJECTION, RETRIES_MAX
 from docservice.http.endpoints import ENDPOINTS
-from docservice.http.wire.routes import SECRET_STATUS_ROUTE, SECRETS_ROUTE
+from docservice.http.wire.routes import PROBE_ROUTE, SECRET_STATUS_ROUTE, SECRETS_ROUTE
 from scripts.stage.balancers import ENVOY, balancer_for, running_balancer
 from scripts.stage.cluster import LocalCluster, call, wait_until
 from tests.edge.fakes import fake_cluster
@@ -43,11 +43,12 @@ def test_unavailable_home_uses_no_retries_and_ejects_no_node(program, tmp_path):
             assert call("POST", balancer.url + SECRETS_ROUTE, new).json["home"] == "a"
 
 
-def test_envoy_hedges_a_create_but_no_query_that_waits_for_its_home(program, tmp_path):
+@pytest.mark.parametrize("query", [("POST", SECRET_STATUS_ROUTE, {}), ("GET", PROBE_ROUTE, None)])
+def test_envoy_hedges_a_create_but_no_query_that_waits_for_other_nodes(program, tmp_path, query):
     """Each hedge would use the retry budget, and count towards the ejection of a healthy node."""
     if program != ENVOY:
         pytest.skip("HAProxy has no retry budget, and ejects no node for being slow")
-    queries = 2 * FAILURES_BEFORE_EJECTION
+    (method, route, body), queries = query, 2 * FAILURES_BEFORE_EJECTION
     with (
         fake_cluster("a1", request_timeout_ms=30_000) as (settings, nodes),
         running_balancer(program, settings, tmp_path) as balancer,
@@ -57,13 +58,13 @@ def test_envoy_hedges_a_create_but_no_query_that_waits_for_its_home(program, tmp
         node = nodes["a1"]
         node.behaviour = "waits"
         for _ in range(queries):
-            threads.submit(call, "POST", balancer.url + SECRET_STATUS_ROUTE, {})
+            threads.submit(call, method, balancer.url + route, body)
         wait_until(lambda: node.received.total() >= queries)
         # The create starts later, so the queries would have been hedged before it is.
         threads.submit(call, "POST", balancer.url + SECRETS_ROUTE, {}, {"Idempotency-Key": "k"})
         wait_until(lambda: node.received["POST", True] > RETRIES_MAX)
         node.released.set()
-        assert node.received["POST", False] == queries
+        assert node.received[method, False] == queries
 
 
 @pytest.mark.parametrize(("behaviour", "status"), [("refuses", 503), ("breaks", 502)])

@@ -49,7 +49,7 @@ SMALLEST_RUNS = {
     "recovery.losses": ("--count 4 --seed 0", "PASSED", "minio"),
     "recovery.rollbacks": ("--count 1 --faults 1 --seed 0", "PASSED", ""),
     "scenarios": ("hints-delivered", "1 of 1 passed", ""),
-    "upgrade": (f"{LAST_RELEASE.commit} sealing --regions 1 --documents 1000", ": passed", ""),
+    "upgrade": (f"{LAST_RELEASE.commit} sealing --regions 1 --documents 1000", ": passed", "node"),
     "years.aging": ("--days 10 --logins 2 --users 5", "Last day to first", "cc"),
     "years.bill": ("--only clean-up --documents 100", "The ratio is", "minio"),
 }

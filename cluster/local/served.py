@@ -7,6 +7,7 @@ Only ``stele serve`` runs the follower, and checks a directory against its backu
    Commands that repair the node leave its start to the operator.
 """
 
+import os
 import re
 import time
 from collections.abc import Iterator
@@ -76,12 +77,13 @@ def starting_in_background(var: ClusterDirectory) -> Iterator[None]:
 
 
 @contextmanager
-def explaining_options_of_service(var: ClusterDirectory, *, is_single_run: bool) -> Iterator[None]:
+def explaining_options_of_service(var: ClusterDirectory) -> Iterator[None]:
     """If a refused start advises options, add how to pass them to the directory's service."""
     try:
         yield
     except CommandError as error:
-        if var.service and not is_single_run and re.search(r"(?<!\S)--\w", str(error)):
+        # systemd sets this variable for the processes of a service.
+        if var.service and "INVOCATION_ID" in os.environ and re.search(r"(?<!\S)--\w", str(error)):
             error.args = (
                 f"{error}\nThe service keeps trying with the options in its unit. To add an option "
                 f"once, run `stele down`, then `{var.serve_command()} --prepare-only` with that "

@@ -9,7 +9,7 @@ from pathlib import Path
 from cluster.directory import ClusterDirectory
 from scripts.guide import story
 from scripts.guide.machines import build_image
-from scripts.guide.setting import FIRST, TARGET, Setting, Supplies
+from scripts.guide.setting import FIRST, TARGET, TOKEN_FILE, Setting, Supplies
 from scripts.hosts.network import network
 from tests.incidents.sites import Site
 from tests.support.project import ROOT
@@ -82,8 +82,8 @@ class Grown(Service):
 
     def open(self):
         super().open()
-        self.sh("stele token new shop --tenant shop --allow create,read,delete,read-subjects,"
-                "share,take --file /etc/stele/tokens/shop")  # fmt: skip
+        scopes = "create,read,delete,read-subjects"
+        self.sh(f"stele token new shop --tenant shop --allow {scopes} --file {TOKEN_FILE}")
         self.setting.set_up_application(self.host)
         self.hosts = dict(
             zip(self.nodes, [self.host, *story.grow(self.setting, self.host)], strict=True)
@@ -98,7 +98,7 @@ class Grown(Service):
             self.hosts[node].run("systemctl start stele")
 
     def block_port(self, node, port):
-        """Drop what arrives at a port, and what leaves for it. ``net.reconnect`` undoes that."""
+        """Drop what arrives at a port, and what leaves for it. ``unblock`` undoes that."""
         chains = "".join(
             f"chain {hook} {{\ntype filter hook {hook} priority 0;\ntcp dport {port} drop\n}}\n"
             for hook in ("input", "output")

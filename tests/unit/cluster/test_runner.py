@@ -8,6 +8,8 @@ import pytest
 from cluster import runner
 from cluster.commands.units import serve_unit_text
 from cluster.directory import ClusterDirectory
+from cluster.errors import UsageError
+from cluster.local.served import explaining_options_of_service
 from tests.support.clusters import typed
 
 _SYSTEMCTL = """#!/bin/sh
@@ -105,3 +107,16 @@ def test_first_host_is_the_home_of_its_own_node_only(tmp_path):
     assert var.is_home_of("a2")
     (tmp_path / "operator.stele").touch()
     assert (var.is_home_of("a1"), var.is_home_of("a2")) == (True, False)
+
+
+@pytest.mark.parametrize("is_service", [False, True])
+def test_refused_service_explains_how_it_gets_an_option(host, monkeypatch, is_service):
+    monkeypatch.delenv("INVOCATION_ID", raising=False)
+    if is_service:
+        monkeypatch.setenv("INVOCATION_ID", "1")
+    with (
+        pytest.raises(UsageError) as refusal,
+        explaining_options_of_service(ClusterDirectory(host / "data")),
+    ):
+        raise UsageError("To serve it anyway, add --as-is.")
+    assert ("'/mnt/my backup' --prepare-only`" in str(refusal.value)) == is_service

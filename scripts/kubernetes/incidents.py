@@ -47,11 +47,12 @@ def _crash(release: Release, shell: Shell) -> None:
         _in_node(release, f"kill -KILL {_NODE_PID}")
         return restarts() >= 2
 
-    until("the node has crashed three times", crashes_again)
+    until("the node keeps crashing", crashes_again)
     doctor.follow(release, shell, "down")
 
 
 def _remove_database(release: Release, shell: Shell) -> None:
+    """The node restarts and is rebuilt by itself, so only its former disk needs an operator."""
     _in_node(release, f"rm -r {_DATA}")
     doctor.follow(release, shell, "unwiped")
 

@@ -8,7 +8,7 @@ from scripts.kubernetes.release import NAME, TREE
 SAVING: Final = "Save the Secret and the values"
 LOST_VOLUMES: Final = "Restore after the loss of all volumes"
 LOST_RELEASE: Final = "Restore after the loss of the release"
-BEHIND: Final = "Restore a cluster that is behind its follower"
+BEHIND: Final = "Restore a cluster that is behind its backup"
 SALVAGE: Final = "Salvage a damaged backup"
 FAILURES: Final = "Recover from failures"
 NEW_RELEASE: Final = "Restore into a new release"

@@ -248,7 +248,7 @@ def _describe_old_operator_files(progress: Progress) -> Iterator[Printable]:
     fate = "no longer work" if progress.phase == "complete" else "stop working when you finish"
     yield (
         f"\nReplace these files, which {fate}. Scheduled backups may depend on one of them. A "
-        "follower whose file is already new leaves the list at its next update."
+        "follower whose file is already new needs nothing."
     )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
+from typing import Final
 
 from cluster.admin import api, discovery
 from cluster.admin.api import NoResponse
@@ -17,7 +18,7 @@ from cluster.hosts.files import ClusterFiles
 from cluster.install.defaults import TOKENS_DIRECTORY
 from kvnode.config.commands import quote_path
 from kvnode.security.trust import Stage, newest_authority_fingerprint
-from kvnode.topology.settings import NodeSettings
+from kvnode.topology.settings import NodeSettings, is_loopback
 from kvnode.views import routes
 from kvnode.views.credentials import (
     COMMAND_TOKEN_NAME,
@@ -33,6 +34,8 @@ from kvnode.views.templates import FindingValues
 
 #: Each process's report, or the reason why there is none.
 Reports = Mapping[str, CredentialsView | NoResponse]
+#: A follower reads a new operator file once its current update has ended.
+_FOLLOWER_SWITCH_S: Final = 60.0
 
 
 def fetch_reports(cluster: Cluster, nodes: Sequence[NodeSettings]) -> Reports:
@@ -88,6 +91,16 @@ def old_operator_files(reports: Reports, generation: int) -> list[OperatorFileUs
         if use.generation < generation
     }
     return [latest[key] for key in sorted(latest)]
+
+
+def is_own_follower(use: OperatorFileUse, host: str, renewed_at_s: float) -> bool:
+    """Return whether a use is that of the follower on ``host``, before it read the new file.
+
+    A node keeps reporting the old file then, because it looks like a second copy on that host.
+    """
+    used_at_s = use.expires_at_s - use.left_s - use.idle_s
+    is_local = use.client == host or is_loopback(use.client)
+    return is_local and 0 <= used_at_s - renewed_at_s + 1 <= _FOLLOWER_SWITCH_S
 
 
 def expiring_operator_file_findings(own: OperatorFile, reports: Reports) -> Iterator[Finding]:

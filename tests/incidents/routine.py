@@ -30,9 +30,6 @@ def routine_commands(site):
     for command in filter(None, map(str.strip, re.split("[;\n]", _COMMANDS))):
         if site.is_secure or not command.startswith("+"):
             words = command.removeprefix("+").replace("BACKUP", site.backup).split()
-            if words[0] == "rotate":
-                # The follower switches to the new operator file at its next update.
-                site.wait_for_backup()
             printed = site.stele(*words, content="text")
             warnings += [
                 (" ".join(words), line[0])
@@ -47,5 +44,7 @@ def _applies(site, command, warning):
         return "had a key" in warning
     if command == "renew":
         return not site.is_served and "backup host" in warning
-    # It lists what to replace, and the follower has had no update since the file changed.
-    return command == "rotate start" and not warning.startswith("stele:")
+    if "old operator file" in warning:
+        # The command cannot tell a separate follower on its machine from a copy of the file.
+        return not site.is_served
+    return command == "rotate start" and "Replace every copy" in warning

@@ -88,6 +88,8 @@ class Grown(Service):
         self.hosts = dict(
             zip(self.nodes, [self.host, *story.grow(self.setting, self.host)], strict=True)
         )
+        # A rotation would wait for the application that has kept the growth under load.
+        self.sh(f"stele token revoke shop; rm {TOKEN_FILE}")
 
     def stop(self, *nodes):
         for node in nodes:

@@ -237,9 +237,7 @@ def _clean_backups(call: Invocation, erasure: Erasure, keys: BackupKeys) -> Inte
     latest_ms = max(target.created_until_ms or 0 for target in receipt.targets)
     try:
         for index, backup in enumerate(receipt.backups):
-            erasure.backups[index] = erase_from_backup(
-                call.cluster, backup.target, keys, call.console, items, latest_ms
-            )
+            erasure.backups[index] = erase_from_backup(call, backup.target, keys, items, latest_ms)
     except KeyboardInterrupt:
         erasure.observations.backup_error = INTERRUPTED
         return Interrupted("a backup may still have the content")

@@ -4,7 +4,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from msgspec.structs import replace
-from rich.console import Console
 
 from cluster.admin.cluster import Cluster
 from cluster.backup.format.scope import ErasedItem
@@ -14,8 +13,9 @@ from cluster.backup.writer.forgetting import BackupErasure
 from cluster.backup.writer.running import run_backup_after_erasure
 from cluster.backup.writer.taking import record_backup_run
 from cluster.backup.writer.target import check_is_backup_of
-from cluster.commands.backup import warn_of_loss
+from cluster.commands.backup import restore_advice, warn_of_loss
 from cluster.commands.backup_keys import describe_key_change, warn_of_key_accidents
+from cluster.commands.options import Invocation
 from cluster.errors import CommandError, UsageError, explain_write_errors
 from cluster.terminal import print_stderr
 from kvnode.views import routes
@@ -38,14 +38,14 @@ def check_backup_target(cluster: Cluster, target: str, keys: BackupKeys) -> None
 
 
 def erase_from_backup(
-    cluster: Cluster,
+    call: Invocation,
     target: str,
     keys: BackupKeys,
-    console: Console,
     erased: Iterable[ErasedItem],
     erased_at_ms: int,
 ) -> BackupErasure:
     """Update a backup after an erasure in the cluster. A failure is returned as pending."""
+    cluster, console = call.cluster, call.console
     try:
         storage = storage_at(target, keys)
         erasure, run = run_backup_after_erasure(cluster, storage, console, erased, erased_at_ms)
@@ -53,7 +53,7 @@ def erase_from_backup(
         problem = f"{target} may still have the content: {str(error).rstrip('.')}"
         return BackupErasure(target, [f"{problem}. Then repeat this command."])
     record_backup_run(cluster, run, print_stderr)
-    warn_of_loss(run.verdict, "restore this backup with `stele restore`")
+    warn_of_loss(run.verdict, restore_advice(call, target))
     warn_of_key_accidents(run, target, keys)
     if change := describe_key_change(run.clean_up, run.manifest):
         print_stderr("\n".join([f"{target} has other keys than before:", *change]))

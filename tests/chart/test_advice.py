@@ -112,7 +112,7 @@ def test_erased_content_is_removed_by_a_backup_and_only_from_the_own_backup():
     (command,) = advice_in(own)
     assert in_manual(command, runbook.LOST_VOLUMES, 5)
     assert advice_in(other) == []
-    lost = backup._restore_advice(call, "own")
+    lost = backup.restore_advice(call, "own")
     assert advice_in(lost, cites=runbook.LOST_VOLUMES) == []
     assert "--replay" not in lost
 

@@ -46,7 +46,7 @@ from tests.simulation.nemesis import (
 from tests.simulation.operators import Backups, SettingsChanges
 from tests.simulation.plan import Plan
 from tests.simulation.programs import Programs
-from tests.simulation.progress import probe, probe_full_disks
+from tests.simulation.progress import probation_ended, probe, probe_full_disks
 from tests.simulation.read_errors import ReadErrors
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
@@ -191,6 +191,8 @@ async def _live(cluster, clients, faults, for_s):
 
 async def _live_with_sickness_alone(cluster, clients, faults):
     """Run a round in which I110 and I111 apply, on the cluster that the other faults have left."""
+    # A replica on probation has no vote, so a sick node would be the second fault.
+    await probation_ended(cluster)
     cluster.note("sickness is the only fault from now on")
     witnesses = [client for client in clients if isinstance(client, Witnesses)]
     for witness in witnesses:

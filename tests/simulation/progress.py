@@ -46,7 +46,7 @@ async def probe(cluster):
     """Use every key and take every live document, and record a violation for each that fails."""
     if cluster.erasers is not None:
         await cluster.erasers.finish()
-    await cluster.until_none(lambda: _on_probation(cluster), _PROBATION_S)
+    await probation_ended(cluster)
     await cluster.until_none(lambda: _open_votes(cluster), _SETTLED_S)
     vias = cycle([*cluster.rings.nodes, DOCS])
 
@@ -66,6 +66,11 @@ async def probe(cluster):
     live = [each for each in cluster.watch.commits if Status.ACTIVE in _statuses(cluster, each)]
     documents = [document_id for document_id in live if not is_secret_id(document_id)]
     await asyncio.gather(*(_insist(cluster, take, document_id) for document_id in documents))
+
+
+async def probation_ended(cluster):
+    """Wait until every rebuilt replica may vote again."""
+    await cluster.until_none(lambda: _on_probation(cluster), _PROBATION_S)
 
 
 async def probe_full_disks(cluster, plan):

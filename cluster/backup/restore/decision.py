@@ -12,7 +12,7 @@ Rules
 5. An empty directory becomes a new cluster only if the target has no backup.
 6. ``--as-is`` overrides every refusal of a directory that has a complete database.
 7. A start that has met a live host restores nothing from that backup until an operator confirms it
-   with ``--alone``. A supervisor's retries would take the backup during that host's next reboot.
+   (``Wishes.alone``). A service's retries would take the backup during that host's next reboot.
 8. A host never catches up with a backup that it has left (``cluster.backup.writer.lineage``).
 9. An earlier rehearsal proves nothing about the backup. It may serve again, with a warning, but a
    command that only reports the result of the rehearsal fails.

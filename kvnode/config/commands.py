@@ -37,6 +37,9 @@ class LocalCommandRewriter:
             command += f" --cluster {shlex.quote(str(self._cluster_directory))}"
         return f"`{command}`"
 
+    def rewrite_options(self, text: str) -> str:
+        return text
+
 
 def own_helm_release() -> HelmRelease | None:
     """Return the release in one of whose pods this process runs, as the Helm chart reports it."""

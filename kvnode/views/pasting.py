@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple, Protocol
 
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.chart import HelmRelease, cite_runbook
+from kvnode.views.chart import HelmRelease, cite_runbook, name_values
 from kvnode.views.formatting import format_list
 
 _BACKQUOTED_COMMAND_PATTERN: Final = re.compile(r"`[^`]*`")
@@ -39,6 +39,9 @@ class CommandRewriter(Protocol):
     def rewrite_command(self, text: str) -> str:
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
 
+    def rewrite_options(self, text: str) -> str:
+        """Rewrite the options that a message names outside a command."""
+
 
 def needs_cluster_option(command: str) -> bool:
     """Return whether a ``stele`` command acts on a cluster, and does not name one yet."""
@@ -49,14 +52,14 @@ def needs_cluster_option(command: str) -> bool:
 
 
 def rewrite_commands_for_cluster(text: str, style: CommandRewriter) -> str:
-    """Rewrite each ``stele`` command in a text."""
+    """Rewrite each ``stele`` command in a text, and each option that it names by itself."""
 
     def rewrite(match: re.Match[str]) -> str:
         command = match[0][1:-1]
         program, *rest = command.split() or [""]
         return style.rewrite_command(command) if program == "stele" and rest else match[0]
 
-    return _BACKQUOTED_COMMAND_PATTERN.sub(rewrite, text)
+    return _BACKQUOTED_COMMAND_PATTERN.sub(rewrite, style.rewrite_options(text))
 
 
 def wrap_text(text: str, width: int, indent: str = "") -> str:
@@ -215,6 +218,10 @@ class RemoteCommandRewriter:
         commands = (self._command_for_node(action, name) for name in names)
         remark = self._describe_command_side_effects(verb, names) + self._name_releases(names)
         return f"`{'; '.join(dict.fromkeys(commands))}`{remark}"
+
+    def rewrite_options(self, text: str) -> str:
+        """Name the chart's values instead of the options that they pass."""
+        return name_values(text) if self.helm_release() else text
 
     def _command_for_node(self, verb: str, name: str) -> str:
         """Return the command that does the work of ``stele VERB NAME`` on a host or a pod."""

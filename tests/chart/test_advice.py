@@ -28,7 +28,7 @@ from kvnode.views.backup import BackupClusterInfo, BackupLine
 from kvnode.views.catalog import FINDING_TYPES_BY_CODE
 from kvnode.views.chart import HelmRelease
 from kvnode.views.findings import describe_finding, make_finding
-from kvnode.views.pasting import RemoteCommandRewriter, rewrite_commands_for_cluster
+from kvnode.views.pasting import RemoteCommandRewriter
 from scripts.kubernetes import runbook
 from scripts.kubernetes.release import TREE
 from scripts.kubernetes.shell import advice_in
@@ -126,8 +126,9 @@ def test_findings_advise_only_kubectl(code):
         values = (
             EXAMPLE_VALUES | {"host": pod.host, "kind": kind} | EXAMPLE_VALUES_BY_KIND.get(kind, {})
         )
-        advice = describe_finding(make_finding(code, "a1", **values)).advice
-        for command in advice_in(rewrite_commands_for_cluster(advice, style)):
+        advice = describe_finding(make_finding(code, "a1", **values), style).advice
+        assert "--take-over" not in re.sub('"stele [^"]*"', "", advice)
+        for command in advice_in(advice):
             assert command.startswith("kubectl --namespace prod ")
 
 

@@ -320,6 +320,9 @@ class OfProd:
     def rewrite_command(self, words):
         return f"`{words} --var prod`"
 
+    def rewrite_options(self, text):
+        return text
+
 
 def test_finding_catalog_has_exactly_the_declared_codes():
     assert sorted(

@@ -24,7 +24,8 @@ class Reservation(Struct, frozen=True):
     token: bytes
     #: A reading of ``Clock.monotonic_with_suspend_s``.
     expires_at_s: float
-    #: A key's record at the time of the reservation, without its content.
+    #: The record at the time of the reservation, without its content. None for a live document
+    #: without a key.
     record: Record | None
     #: The connection of the take's coordinator, or None if that is this node.
     connection: Responder[Any] | None

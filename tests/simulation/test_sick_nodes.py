@@ -446,14 +446,7 @@ async def test_peers_name_the_slow_node_until_it_recovers(cluster, fault):
     assert named() == [[], []]
 
 
-KNOWN_DEFECT = pytest.mark.xfail(
-    reason="a replica that gets the tombstone from a rival before the reservation never votes",
-    raises=AssertionError,
-    strict=True,
-)
-
-
-@pytest.mark.parametrize("has_rival", [False, pytest.param(True, marks=KNOWN_DEFECT)])
+@pytest.mark.parametrize("has_rival", [False, True])
 @pytest.mark.parametrize("nonce", ["", "ours"])
 @simulated(THREE)
 async def test_take_wins_although_its_reservation_is_slow(cluster, nonce, has_rival):
@@ -468,4 +461,4 @@ async def test_take_wins_although_its_reservation_is_slow(cluster, nonce, has_ri
         results.append(await ours)
         if nonce and "won" not in results:
             results.append(await take(cluster, first, secret, nonce))
-        assert "won" in results, results
+        assert results.count("won") == 1, f"erased for nobody: {results}"

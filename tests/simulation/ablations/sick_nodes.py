@@ -12,6 +12,7 @@ from kvnode.replica.contenders import Contenders
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import TakeReservations
+from kvnode.replica.spare_votes import SpareVotes
 from kvnode.rpc import requests
 from kvnode.rpc.features import PeerFeatures
 from kvnode.services.membership import slow_peers
@@ -103,6 +104,16 @@ def slow_link_counts_as_a_pause(context, nodes):
 )
 def contenders_get_no_vote(self, document_id, reservation):
     """A take relies on the hung replica's vote, because a rival has reserved the third."""
+
+
+@instead(
+    SpareVotes,
+    "add",
+    "erased for nobody",
+    partial(tests.test_take_wins_although_its_reservation_is_slow, 0, "", True),
+)
+def overtaken_reservation_gets_no_vote(self, document_id, erased):
+    """A take relies on the hung replica's vote, because a rival has erased on the third."""
 
 
 @ablation(

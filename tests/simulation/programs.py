@@ -180,14 +180,15 @@ class Programs(Trouble):
         operation = Operation(
             number, kind, TEST, options, now_s, now_s + deadline_s, may_be_retried=True
         )
-        operation.erases = kind is Kind.TAKE
+        operation.erases, operation.is_by_level = kind is Kind.TAKE, self._cluster.sends_levels
         self._cluster.history.append(operation)
         return operation
 
     def _end(self, operations, results):
+        copies = self._cluster.settings.replication.copies
         for operation, result in zip(operations, results, strict=True):
             operation.answered_s = self._cluster.now_s()
-            operation.answer = _answer(operation, result)
+            operation.answer = _answer(operation, result, copies)
             if operation.won:
                 operation.answer = self._with_stored_document(operation)
             if isinstance(result, CreatedDocument):
@@ -244,23 +245,23 @@ async def _result(call):
         return error
 
 
-def _answer(operation, result):
+def _answer(operation, result, copies):
     """Convert a client's result to the response that the history records; see rule 2."""
-    required = operation.options.quorum
+    required = {1: 1, MAJORITY: copies // 2 + 1, 3: copies}[operation.options.quorum]
     hints = required if operation.options.sloppy else 0
     if isinstance(result, SteleError):
         return _refusal(operation, result)
     if isinstance(result, Document):
         record = Record(_create_of(result, result.content))
-        return FoundDocument(record.create, ReadResult(record, required, required, 3))
+        return FoundDocument(record.create, ReadResult(record, required, required, copies))
     if isinstance(result, CreatedDocument):
         create = _create_of(result, operation.content or "")
-        stored = WriteResult(Record(create), required, required, 3, hints)
+        stored = WriteResult(Record(create), required, required, copies, hints)
         return CreateSuccess(DocumentId(UUID(result.id).bytes), create, stored, result.replayed)
     # The client does not show that no tombstone is stored for an id from the far future.
     is_made_up = creation_time_ms(operation.document_id) > START_MS + _FAR_FUTURE_MS
     return WriteResult(
-        Record(), 0 if is_made_up else required, required, 3, 0 if is_made_up else hints
+        Record(), 0 if is_made_up else required, required, copies, 0 if is_made_up else hints
     )
 
 

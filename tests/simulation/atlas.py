@@ -50,7 +50,7 @@ class Atlas:
     def __init__(self, disks, true_s):
         self._disks = disks
         self._true_s = true_s
-        #: When and on which machine copies of a document were destroyed.
+        #: When and on which machine copies of a document were destroyed, and its record till then.
         self._destroyed = {}
         #: When the last copy of a record was last destroyed, by document.
         self.lost = {}
@@ -96,8 +96,13 @@ class Atlas:
         """How many copies of a document were destroyed since a time, on these machines or all."""
         return sum(
             at_s >= start_s and (machines is None or name in machines)
-            for at_s, name in self._destroyed.get(document_id, ())
+            for at_s, name, _ in self._destroyed.get(document_id, ())
         )
+
+    def records_destroyed_since(self, document_id, start_s):
+        """Return each machine that lost a copy since a time, with the encoded record it had."""
+        destroyed = self._destroyed.get(document_id, ())
+        return [(name, encoded) for at_s, name, encoded in destroyed if at_s >= start_s]
 
     def fences(self, machine, key, *, is_fenced):
         """Record the purge state that a disk stores under a partition's key."""
@@ -130,7 +135,8 @@ class Atlas:
             self.destroys(machine)
 
     def _note(self, machine, document_id):
-        self._destroyed.setdefault(document_id, []).append((self._true_s(), machine))
+        encoded = self._disks[machine].values.get(record_key(document_id))
+        self._destroyed.setdefault(document_id, []).append((self._true_s(), machine, encoded))
 
     def _merged(self, document_id, names, apart_from=None):
         merged = None

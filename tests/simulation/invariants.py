@@ -22,7 +22,8 @@ Rules
    (I22).
 6. When a client learns that a write succeeded, at least as many distinct nodes as the answer says
    have it on disk, and as many of them as replicas (I18). A hint counts even if it was dropped for
-   its age, or passed on for a former owner, right after it was acknowledged.
+   its age, or passed on for a former owner, right after it was acknowledged. So does a record that
+   a fault destroyed during the request.
 7. A watermark that a node sends to another region is true (I20): of every write that the node has
    logged before that time, a majority of the owners there has everything that was in the log's
    batch, unless it has ended.
@@ -937,10 +938,27 @@ class DiskWatch:
             for name in near
             if self.bounds.together(name, operation.via) or self.bounds.region_of[name] not in away
         }
-        fewest = min(
-            sum(self.bounds.region_of.get(name) == region for name in replicas)
-            for region in operation.homes or regions
+
+        def fewest_in_a_region(names):
+            return min(
+                sum(self.bounds.region_of.get(name) == region for name in names)
+                for region in operation.homes or regions
+            )
+
+        # A coordinator can't know that a replica lost the record after it had acknowledged.
+        destroyed = self.atlas.records_destroyed_since(document_id, operation.invoked_s)
+        struck = {
+            name
+            for name, encoded in destroyed
+            if name in near and name not in replicas and _has_write(document_id, encoded, operation)
+        }
+        is_struck = bool(struck) and (
+            fewest_in_a_region(replicas) < operation.replicas
+            or len({*replicas, *holders}) < stored.acked
         )
+        if self.exempt(document_id, destroyed_copies=is_struck):
+            replicas += struck
+        fewest = fewest_in_a_region(replicas)
         node_count = len({*replicas, *holders, *former_holders})
         is_short = fewest < operation.replicas or node_count < stored.acked
         # A disk may be lost after its vote, which I34 must survive.

@@ -129,6 +129,11 @@ def needs(exemption, *, or_breaks):
     return register
 
 
+def destroy(disks, name):
+    assert disks.watch.atlas.damages_copy(name, ID, VALUE)
+    disks.disks[name].values[keys.record_key(ID)] = b"corrupt"
+
+
 def come_back(disks, name):
     disks.watch.atlas.goes_away(name)
     disks.fence(name)
@@ -253,6 +258,13 @@ def hint_counts_only_if_it_left_during_the_request(disks, is_fault):
     disks.acknowledge(disks.now_s + is_fault)
 
 
+@needs("destroyed_copies", or_breaks="I18")
+def record_counts_only_if_it_was_destroyed_during_the_request(disks, is_fault):
+    disks.store(VALUE, *disks.a[:2])
+    destroy(disks, disks.a[1])
+    disks.acknowledge(disks.now_s + is_fault)
+
+
 @needs("purged_meanwhile", or_breaks="I15")
 def purge_excuses_only_an_earlier_hint(disks, is_fault):
     disks.store(DELETED)
@@ -292,6 +304,13 @@ def purged_key_gets_a_blind_tombstone_from_an_erasure_but_not_a_replay(disks, is
 def test_exemption_is_counted_and_hides_no_fault(disks, history, exemption, invariant, is_fault):
     history(disks, is_fault)
     assert disks.verdicts == {invariant if is_fault else exemption}
+
+
+def test_fault_does_not_make_a_replica_of_a_node_that_lacked_the_write(disks):
+    disks.store(VALUE, disks.a[0])
+    destroy(disks, disks.a[1])
+    disks.acknowledge(0)
+    assert disks.verdicts == {"I18"}
 
 
 @pytest.mark.parametrize(("rival_ends_s", "verdicts"), [(3, set()), (5, {"I5"})])

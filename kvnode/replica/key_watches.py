@@ -3,6 +3,10 @@
 A backup lists one range of a Merkle tree at a time. A put, a delete or a sweep moves a key's record
 to another range, so a key that keeps changing could escape every listing. The backup therefore
 fetches the changed keys by id. Without a running backup, nothing is collected.
+
+A watch also has every document whose tombstone was not durable at its start. The tree's digests
+already show such a document as deleted, so the backup does not list the range that still has it.
+Listings show only durable records, so it does not find the tombstone either.
 """
 
 from collections.abc import Iterable
@@ -30,12 +34,16 @@ class KeyWatches:
 
     def note_changed(self, ids: Iterable[bytes]) -> None:
         for document_id in filter(is_derived_from_key, ids):
-            partition = partition_of(document_id, self._partition_count)
-            for name, (partitions, changed) in [*self.open.items()]:
-                if partition in partitions:
-                    changed.add(document_id)
-                    if len(changed) > KEYS_PER_WATCH_MAX:
-                        del self.open[name]
+            for name in [*self.open]:
+                self.add(name, document_id)
+
+    def add(self, name: bytes, document_id: bytes) -> None:
+        """Add an id to one watch, if that is open and covers the id's partition."""
+        partitions, changed = self.open.get(name, ((), set()))
+        if partition_of(document_id, self._partition_count) in partitions:
+            changed.add(document_id)
+            if len(changed) > KEYS_PER_WATCH_MAX:
+                del self.open[name]
 
     def finish(self, name: bytes) -> list[bytes] | None:
         """Close a watch. Returns its ids, or None if it was dropped."""

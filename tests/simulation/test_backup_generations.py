@@ -22,6 +22,7 @@ from cluster.backup.writer.comparing import BackupComparison, Baseline
 from cluster.backup.writer.following import Follower, FollowingRefused
 from cluster.backup.writer.verdict import Verdict
 from docservice.operations.keys import redis_quorums
+from kvnode.errors import WriteTimeout
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica import key_watches
 from kvnode.topology.settings import DocumentSettings
@@ -35,6 +36,7 @@ from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import jump
 from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.run import each_seed, simulate, simulated
+from tests.simulation.sickness import hang_disk, heal_disk
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
 from tests.simulation.support.backups import backed_up, copy_disks, replace_disks, restore, states
 from tests.simulation.support.lifecycle import ending, purged
@@ -446,3 +448,28 @@ async def test_full_backup_has_a_key_that_moves_before_every_listing(cluster, tm
     with patch.object(SimNodes, "query", query_late):
         assert (await backed_up(cluster, tmp_path)).new_layer.is_complete
     key.check_backup(tmp_path)
+
+
+@pytest.mark.parametrize("is_first_run", [False, True])
+@simulated(SETTINGS)
+async def test_complete_backup_has_a_document_whose_delete_is_not_durable(
+    cluster, tmp_path, is_first_run
+):
+    """Regression: the trees showed the tombstone, and the listings did not, so it had neither."""
+    if not is_first_run:
+        await cluster.create("a1", "earlier", write=3)
+        await backed_up(cluster, tmp_path)
+    created = await cluster.create("a1", "kept", write=3)
+    for machine in cluster.alive():
+        hang_disk(machine)
+    with pytest.raises(WriteTimeout):
+        await cluster.delete("a1", created.document_id, erase=True)
+    assert (await backed_up(cluster, tmp_path)).new_layer.is_complete
+    contents = [line.content for line in states(tmp_path).values()]
+    assert "kept" in contents, "the backup lacks the document"
+
+    for machine in cluster.alive():
+        heal_disk(machine)
+    await asyncio.sleep(1.0)
+    await backed_up(cluster, tmp_path)
+    assert "kept" not in [line.content for line in states(tmp_path).values()]

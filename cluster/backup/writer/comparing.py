@@ -49,8 +49,9 @@ Rules for keys
    bucket is searched for such generations until the nodes have swept it.
 9. A sweep, a put or a delete can move a key's record out of a tree range before the run reads that
    range, any number of times. So each node collects the keys that change after it has sent its
-   trees, and the run fetches them by id. A node that cannot name them all does not count as read.
-   Release 0.6 collects none, so its changed ranges are searched once more instead.
+   trees, and the run fetches them by id. It adds any document whose delete was not durable yet. A
+   node that cannot name them all does not count as read. Release 0.6 collects none, so its changed
+   ranges are searched once more instead.
 10. A cluster that has lost a key's tombstone accepts a new document of the same generation. A
     restore leaves that document alone, so it replaces the tombstone in the backup.
 

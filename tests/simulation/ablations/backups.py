@@ -11,6 +11,7 @@ from cluster.backup.format.scope import ErasureScope
 from cluster.backup.nodes.queries import PartitionQueries
 from cluster.backup.writer import comparing, erasing, working_index
 from cluster.backup.writer.comparing import BackupComparison
+from kvnode.replica.records import RecordStore
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.reading import BackupReader
@@ -181,3 +182,15 @@ async def unswept_generations_left_out(*_):
 )
 async def swept_generations_left_out(*_):
     pass
+
+
+def _back_up_during_a_delete():
+    with TemporaryDirectory() as directory:
+        test_backup_generations.test_complete_backup_has_a_document_whose_delete_is_not_durable(
+            0, tmp_path=Path(directory), is_first_run=False
+        )
+
+
+@instead(RecordStore, "watch_keys", "lacks the document", _back_up_during_a_delete)
+def uncommitted_delete_hides_its_document(self, name, partitions):
+    self.key_watches.start(name, partitions)

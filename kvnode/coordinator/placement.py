@@ -141,6 +141,8 @@ class Placement:
         self._owns_partition: list[bool] = []
         #: Returns whether this node is one of a partition's replicas. Every write calls it.
         self.owns_partition: Callable[[int], bool] = self._owns_partition.__getitem__
+        #: By partition, whether reads query this node. It changes in place, so callers may keep it.
+        self.serves_reads_by_partition: list[bool] = []
         self.switch_to_ring(ring, zones)
 
     def switch_to_ring(self, ring: Ring, zones: Mapping[NodeId, str]) -> None:
@@ -150,8 +152,7 @@ class Placement:
         owned = frozenset(ring.partitions_of(self.self_node) if self.self_node else ())
         self._owns_partition[:] = [partition in owned for partition in range(ring.partitions)]
         every = [PartitionId(partition) for partition in range(ring.partitions)]
-        #: By partition, whether reads query this node.
-        self.serves_reads_by_partition = [
+        self.serves_reads_by_partition[:] = [
             self.self_node in ring.replicas_serving_reads(partition) for partition in every
         ]
         #: The partitions for which this node serves reads.

@@ -40,6 +40,12 @@ def rights_of(replica):
     return {right for right, check in CHECKS.items() if getattr(replica.states, check)(0)}
 
 
+def needs_no_peer(states):
+    """The decision of the general path of reads, which ``may_answer_alone`` has inline."""
+    is_confirmed = states.read_caveat(0) or states.regions_to_consult()
+    return states.may_read_for_clients(0) and not is_confirmed
+
+
 def test_every_state_of_the_table_is_tested():
     assert [*TABLE] == ["current", *ENTER]
 
@@ -54,6 +60,7 @@ async def test_replica_in_several_states_has_the_restrictions_of_them_all(count)
             ENTER[state](replica)
             expected &= allowed_in(state)
             assert rights_of(replica) == expected, states
+            assert ("answer alone" in expected) == needs_no_peer(replica.states), states
 
 
 async def test_node_has_no_rights_in_a_partition_that_it_does_not_own():

@@ -147,12 +147,12 @@ class PartitionStates:
     def may_answer_alone(self, partition: int) -> bool:
         """Return whether this node may answer reads of a partition without consulting a peer.
 
-        Every read calls this, so it has the checks of ``may_read_for_clients`` and ``read_caveat``
-        inline, and reads the clock once. Calling those methods would add a twentieth to a read.
+        Every read calls this, so the usual case has the checks of ``may_read_for_clients`` and
+        ``read_caveat`` inline, and reads the clock once.
         """
         # Python 3.11 calls a local variable faster than an attribute.
-        read_clock, is_read_target = self._now_s, self.is_read_target
-        now_s, closed_reason = read_clock(), self.closed_reason
+        clock, is_read_target, closed_reason = self._now_s, self.is_read_target, self.closed_reason
+        now_s = clock()
         if (
             now_s >= self.leased_until_s[partition]
             or self.fenced[partition]
@@ -164,12 +164,9 @@ class PartitionStates:
         if now_s >= self.pauses.awake_until_s:
             # A pause changes the states below.
             self.pauses.check_for_pause()
-        return not (
-            self.aside_count
-            or self.regions_ahead
-            or partition in self.behind
-            or partition in self.probation.excluded_from_reads
-        )
+        if self.aside_count or self.behind or self.probation.excluded_from_reads:
+            return self.read_caveat(partition) is None and not self.regions_ahead
+        return not self.regions_ahead
 
     def may_vote(self, partition: int) -> bool:
         """Return whether this replica counts toward the majority of a take or a key's election."""

@@ -126,14 +126,10 @@ def trusting_replicas(check):
     Those safeguards would hide the stale replica that another missing safeguard produces.
     """
 
-    def may_answer_despite_caveats(states, partition):
-        return states.may_read_for_clients(partition) and not states.regions_ahead
-
     def without_them():
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(CatchUp, "_await_repairs", lambda *_: None)
             patch.setattr(PartitionStates, "read_caveat", lambda *_: None)
-            patch.setattr(PartitionStates, "may_answer_alone", may_answer_despite_caveats)
             check()
 
     return without_them

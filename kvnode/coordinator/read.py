@@ -65,6 +65,7 @@ from kvnode.views.formatting import format_count
 
 #: Time limit for a repair that no client waits for.
 _BACKGROUND_REPAIR_TIMEOUT_S: Final = 1.0
+_NOT_SENT: Final = RpcFailure("timeout", "the deadline has passed", may_have_executed=False)
 _size_of: Final = attrgetter("size")
 
 
@@ -318,6 +319,11 @@ class Read:
             )
             context.loop.call_soon(self._on_fetch_response, target, 0.0, outcome)
             return
+        now_s = context.clock.monotonic_s()
+        if self._has_request_timed_out and now_s >= self._deadline_s:
+            # A timeout is noticed late, and these delays would add up from replica to replica.
+            context.loop.call_soon(self._on_fetch_response, target, 0.0, _NOT_SENT)
+            return
         request_with_tracing(
             self._span,
             context.peers,
@@ -326,7 +332,7 @@ class Read:
             self._deadline_s,
             Fetch(self._document_id, self._first_record_header),
             0,
-            partial(self._on_fetch_response, target, context.clock.monotonic_s()),
+            partial(self._on_fetch_response, target, now_s),
         )
 
     def add_local_response(

@@ -6,11 +6,12 @@ of docs/guarantees.md: while all replicas are healthy, while one is down, and on
 
 import asyncio
 import contextlib
+from unittest.mock import patch
 
 import pytest
 
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
-from kvnode.errors import StoreError, Unavailable
+from kvnode.errors import ReadTimeout, StoreError, Unavailable
 from kvnode.model.codec import HEADER_BYTES
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.storage.keys import record_key
@@ -27,6 +28,22 @@ NODES = ("a1", "a2", "a3")
 #: There is no room for hints, so only reads heal replicas.
 NO_HINTS = HintSettings(total_bytes_max=0)
 CONTENT = "some content"
+
+
+@simulated(settings_of(4))
+async def test_read_does_not_wait_for_one_replica_after_another_beyond_its_deadline(cluster):
+    created = await cluster.create("a1", CONTENT, write=3, key=cluster.key_of(*NODES))
+    cluster.loop.network.partition(["a4"], NODES)
+    started_s, latencies = (
+        cluster.now_s(),
+        cluster.nodes["a4"].serving.coordinator.context.latencies,
+    )
+    with (
+        patch.object(type(latencies), "hedge_delay_s", return_value=1.0),
+        pytest.raises(ReadTimeout),
+    ):
+        await cluster.read("a4", created.document_id, timeout_s=0.01)
+    assert cluster.now_s() - started_s < 0.1
 
 
 async def create_on(cluster, *holders):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from kvnode.errors import ShortOfMemory, WriteTimeout
+from kvnode.errors import ShortOfMemory, Unavailable, WriteTimeout
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import DocumentSettings
@@ -92,3 +92,15 @@ async def test_retried_take_that_finds_nothing_has_an_unknown_outcome(cluster):
     await cluster.until(
         lambda: cluster.nodes[first].stored(created.document_id).tombstone, 1.0, "not erased"
     )
+
+
+@simulated(settings_of(4, regions="ab"))
+async def test_take_whose_time_is_used_up_waits_for_no_replica(cluster):
+    """Regression: it still looked for the document's home, which delayed the response."""
+    key = cluster.key_of("a1", "a2", "a3")
+    await secret(cluster, key=key)
+    cluster.loop.network.partition(["a4"], ["a1", "a2", "a3"])
+    started_s = cluster.now_s()
+    with pytest.raises(Unavailable):
+        await cluster.take_key("a4", key, timeout_s=0.0)
+    assert cluster.now_s() - started_s < 0.04, "the take was late"

@@ -10,6 +10,7 @@ import pytest
 from kvnode import client
 from kvnode.capacity.capacity import Capacity
 from kvnode.coordinator import fast_take, take
+from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.take import _TakeAttempt
 from kvnode.coordinator.take_tally import TakeTally
 from kvnode.coordinator.voters import Electorate
@@ -273,3 +274,13 @@ def rival_takes_share_a_token(self, _):
 )
 def retried_take_forgets_its_first_attempt(_):
     """A take reports that nothing was erased, although its first attempt is still in flight."""
+
+
+@instead(
+    Coordinator,
+    "_find_likely_home",
+    "the take was late",
+    partial(test_take_edge_cases.test_take_whose_time_is_used_up_waits_for_no_replica, 0),
+)
+def late_take_looks_for_its_home(self, original, document_id, deadline_s):
+    return original(self, document_id, max(deadline_s, self.clock.monotonic_s() + 0.001))

@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
-from kvnode.errors import DiskLow
+from kvnode.errors import DiskLow, Unavailable
 from kvnode.node import DISK_CHECK_INTERVAL_S
+from tests.simulation import sickness
+from tests.simulation.cluster import DOCS
 from tests.simulation.run import simulated
 from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending
 
@@ -50,3 +52,14 @@ async def test_node_with_a_full_disk_serves_reads_and_rejects_writes_with_a_sugg
     cluster.kill("a3")
     cluster.nodes["a3"].space.is_low_on_space = False
     await cluster.restart("a3")
+
+
+@simulated()
+async def test_document_service_names_the_cause_if_all_disks_are_full(cluster):
+    for machine in cluster.alive():
+        sickness.fill_disk(machine)
+    await asyncio.sleep(2 * DISK_CHECK_INTERVAL_S)
+    with pytest.raises(Unavailable, match=r"could serve the request: the disk of node a\d is"):
+        await cluster.create(DOCS, "rejected")
+    for machine in cluster.alive():
+        sickness.heal_disk(machine)

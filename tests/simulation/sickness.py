@@ -8,6 +8,7 @@ I110 No read returns a document after its delete or take has been acknowledged, 
      through any machine of a region that the delete has covered.
 I111 If callers race for a secret before its expiry, one of them gets it. Their attempts may overlap
      and time out, as long as they repeat them. Without repeats, they must use healthy members.
+     With fewer than three copies, a take needs the sick node, and may fail until that recovers.
 
 Both rules apply only while sickness is the only fault. A history with other faults therefore gets
 one more round without them. Until then, only the other checks judge these requests.
@@ -214,6 +215,7 @@ class HedgingTakers(Witnesses):
         take = self._hedge_and_repeat if repeats else self._take_once
         has_winner = any(await asyncio.gather(*(take(secret, via) for via in vias)))
         is_owed = repeats or self._were_healthy(vias, started_s)
+        is_owed = is_owed and (has_winner or not self._needed_sick_node(secret.operations[-1]))
         if not self.judges or not is_owed or self._may_have_expired(secret):
             return
         cluster.met[JUDGED_RACES] = 1
@@ -224,6 +226,15 @@ class HedgingTakers(Witnesses):
     def _may_have_expired(self, secret):
         clocks = (machine.clock for machine in self._cluster.machines.values())
         return max(clock.wall_ms() for clock in clocks) >= secret.created.expires_at_ms
+
+    def _needed_sick_node(self, take):
+        """Whether a take has failed while there was no majority without a sick node."""
+        cluster = self._cluster
+        return (
+            cluster.settings.replication.copies < 3
+            and not isinstance(take.answer, DocumentDeleted)
+            and any(until_s >= take.invoked_s for _, _, until_s in cluster.sick_nodes)
+        )
 
     def _were_healthy(self, vias, since_s):
         """Whether these machines are healthy members, and at most one node was sick recently."""

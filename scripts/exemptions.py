@@ -63,6 +63,12 @@ EXEMPTIONS: Final = {
         "While most clocks are wrongly ahead, a put can replace a value that has not really "
         "expired.",
     ),
+    "unread_erasure": Exemption(
+        "an erasure that has reported unread replicas blocks a key that had expired",
+        "reference/consistency.md",
+        "An erasure that cannot read a key assumes that it is live, and so blocks it even if it "
+        "has expired.",
+    ),
     "weak_loser": Exemption(
         "a create below a majority is stored before it is rejected for its key",
         "reference/consistency.md",

@@ -403,6 +403,8 @@ class _AdminClient:
         sent_s = self._cluster.now_s()
         response = self._send(erasure_routes.erase_documents, request, "")
         for stored_id, found in zip(ids, response.documents, strict=True):
+            if found.remaining is None and not request.dry_run:
+                self._cluster.watch.unread_erasures.add((stored_id, response.erased_at_ms))
             # With coarse clocks, another request's tombstone may have this one's timestamp.
             if is_derived_from_key(stored_id) and receipts.has_sent_tombstone(request, stored_id):
                 receipts.repeated(

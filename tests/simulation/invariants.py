@@ -168,6 +168,8 @@ class DiskWatch:
         self.faults_s = []
         #: The deletes whose machine was cut off from most of the replicas when they started.
         self.started_cut_off = set()
+        #: The id and the timestamp of each erasure that has reported replicas as unread.
+        self.unread_erasures = set()
         self.holdings = Holdings()
         #: All documents that ever had a content.
         self.ids_of = {}

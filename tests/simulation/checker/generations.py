@@ -646,10 +646,22 @@ def _rejections(key):
             # A clock that is behind takes an expired document for live, and so deletes it.
             deletes = [delete for delete in key.deletes if delete.invoked_s <= op.answered_s]
             holds_key = not key.bounds.reuses_deleted_keys
-            if not key.exempt(wrong_clock=holds_key and any(map(key.is_misdated, deletes))):
+            if not key.exempt(
+                wrong_clock=holds_key and any(map(key.is_misdated, deletes)),
+                unread_erasure=holds_key and _follows_unread_erasure(key, op),
+            ):
                 yield from key.violation("I36", f"the key is blocked: {op}")
         if isinstance(op.answer, IdempotencyKeyReused):
             yield from _lost_put(key, op)
+
+
+def _follows_unread_erasure(key, put):
+    """Whether an erasure that could not read the key had stored a tombstone before a put."""
+    return any(
+        (key.document_id, tombstone.deleted_at_ms) in key.evidence.unread_erasures
+        for tombstone, at_s in key.tombstones.items()
+        if at_s <= put.answered_s
+    )
 
 
 def _may_have_stored(delete, at_s):

@@ -89,7 +89,15 @@ def holdings_of(steps, reached, purged):
 
 
 def evidence_of(
-    steps, *, reuses=True, purged=None, wrong_clocks=(), faults_s=(100,), reached=None, cut_off=()
+    steps,
+    *,
+    reuses=True,
+    purged=None,
+    wrong_clocks=(),
+    faults_s=(100,),
+    reached=None,
+    cut_off=(),
+    unread_s=(),
 ):
     """Return what the simulation would know. The machines in ``cut_off`` reach no majority."""
     regions = {"a1": "a", "b1": "b"}
@@ -102,6 +110,7 @@ def evidence_of(
         wrong_clocks=wrong_clocks,
         faults_s=faults_s,
         started_cut_off={op for op, _ in steps if op.via in cut_off},
+        unread_erasures={(ID, ms(at_s)) for at_s in unread_s},
         holdings=holdings_of(steps, reached or {}, purged or {}),
         replica_sets=lambda _, region, *__: [replicas_of(region)],
         level_s=inf,
@@ -357,6 +366,12 @@ def test_delete_explains_no_loss_once_any_form_of_its_tombstone_was_purged(purge
 def test_only_the_clock_that_dated_a_delete_can_block_an_expired_key(spans, verdict):
     steps = [put(BRIEF), delete(20, BRIEF), put(document(b"y", 90, 1), DELETED)]
     assert verdicts(steps, reuses=False, wrong_clocks=spans) == {verdict}
+
+
+@pytest.mark.parametrize(("unread_s", "verdict"), [(20, "unread_erasure"), (10, "I36")])
+def test_only_an_erasure_that_could_not_read_can_block_an_expired_key(unread_s, verdict):
+    steps = [put(BRIEF), delete(20, BRIEF, erases=True), put(document(b"y", 90, 1), DELETED)]
+    assert verdicts(steps, reuses=False, unread_s=[unread_s]) == {verdict}
 
 
 @pytest.mark.parametrize(

@@ -297,6 +297,13 @@ def test_only_the_forced_rotation_starts_while_a_node_is_down(force, action):
     assert step_for(values=values, stage=Stage(1), state=state, pods=pods).action is action
 
 
+def test_pending_restore_lets_a_rotation_go_first():
+    """Regression: the rejected restore advised a rotation, and blocked it."""
+    state, values = replace(SETTLED, restore_pending=True), {"rotation_start": 1}
+    assert step_for(values=values, state=state) == Step(Action.ROTATE, detail="start")
+    assert step_for(state=state) == Step(Action.RESTORE)
+
+
 def test_regions_can_be_removed_but_not_added():
     assert step_for(regions=frozenset("ab")) == Step(Action.FORGET_REGION, detail="b")
     with pytest.raises(Blocked, match="Region b cannot be added"):

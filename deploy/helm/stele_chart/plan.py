@@ -264,9 +264,10 @@ def _maintenance_step(release: Release, seen: Observed, state: State) -> Step | 
         return Step(Action.ROTATE, detail=command)
     if state.names != sorted(release.names) or state.renewed_s < seen.now_s - RENEW_AFTER_S:
         return Step(Action.RENEW)
-    if state.restore_pending:
-        return Step(Action.RESTORE)
-    return Step(Action.ROTATE, detail=command) if command else None
+    # A restore rejects a cluster that is a rotation behind the backup, so it comes last.
+    if command:
+        return Step(Action.ROTATE, detail=command)
+    return Step(Action.RESTORE) if state.restore_pending else None
 
 
 def _copies_step(release: Release, seen: Observed, layout: Layout, state: State) -> Step | None:

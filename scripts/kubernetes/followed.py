@@ -20,7 +20,7 @@ from scripts.stage.workload.history import documents_of
 
 TOOLS: Final = f"deployment/{NAME}-tools"
 FOLLOWER: Final = f"deployment/{NAME}-follower"
-_PODS: Final = tuple(f"{NAME}-{n}" for n in range(3))
+PODS: Final = tuple(f"{NAME}-{n}" for n in range(3))
 #: Reads documents from each host until /tmp/stop exists, and prints the count of each outcome.
 _READ: Final = """
 import collections, http.client, json, os, ssl, sys, time
@@ -107,18 +107,18 @@ def damage_backup(release: Release) -> None:
     release.kubectl("exec", TOOLS, "--", "python", "-c", _DAMAGE)
 
 
-def _on_stopped_volumes(release: Release, script: str) -> None:
+def on_stopped_volumes(release: Release, script: str) -> None:
     """Stop all nodes, and run a script in each node's volume."""
     stop(release, f"statefulset/{NAME}", "node")
-    for pod in _PODS:
+    for pod in PODS:
         volume = {"name": "data", "persistentVolumeClaim": {"claimName": f"data-{pod}"}}
         release.create_pod(f"volume-{pod}", ["sh", "-c", f"cd /stele/data && {script}"], [volume])
-    helpers = [f"pod/volume-{pod}" for pod in _PODS]
+    helpers = [f"pod/volume-{pod}" for pod in PODS]
     release.kubectl("wait", "--for=jsonpath={.status.phase}=Succeeded", *helpers, "--timeout=300s")
     release.kubectl("delete", *helpers)
 
 
-def _erase_and_back_up(release: Release, subject: str) -> None:
+def erase_and_back_up(release: Release, subject: str) -> None:
     erasure = json.loads(clients.send(release, "/subjects/erase", {"subject": subject})[1])
     path = f"/subjects/erasures/{erasure['id']}"
     until("it is backed up", lambda: json.loads(clients.send(release, path)[1])["backed_up"])
@@ -128,7 +128,7 @@ def _erase_and_back_up(release: Release, subject: str) -> None:
 @contextmanager
 def _application(release: Release, erased: str, kept: str) -> Iterator[None]:
     """Keep reading through the Service and from each pod, and check that no response was wrong."""
-    hosts = [NAME, *(f"{pod}.{NAME}-nodes.{release.namespace}.svc" for pod in _PODS)]
+    hosts = [NAME, *(f"{pod}.{NAME}-nodes.{release.namespace}.svc" for pod in PODS)]
     request = json.dumps([hosts, {"erased": erased, "kept": kept}])
     with ThreadPoolExecutor() as pool:
         reading = pool.submit(clients.python, release, _READ, stdin=request)
@@ -143,9 +143,9 @@ def _application(release: Release, erased: str, kept: str) -> Iterator[None]:
     expect(right <= seen.keys() <= right | unavailable, "every response was right")
 
 
-def _take_snapshots(release: Release, shell: Shell) -> None:
+def take_snapshots(release: Release, shell: Shell) -> None:
     """Copy the volumes, and start the cluster before its follower."""
-    _on_stopped_volumes(release, f"tar -cf snapshot.tar --exclude=ballast {NAME}-*")
+    on_stopped_volumes(release, f"tar -cf snapshot.tar --exclude=ballast {NAME}-*")
     stop(release, FOLLOWER, "follower")
     release.kubectl("scale", f"statefulset/{NAME}", "--replicas=3")
     advice_in(doctor.wait_for(release, "backup-wait")["do"])
@@ -160,16 +160,16 @@ def _expect_closed(release: Release) -> None:
     expect(not any(found["conditions"]["ready"] for found in endpoints), "the Service is closed")
 
 
-def _put_snapshots_back(release: Release) -> None:
-    _on_stopped_volumes(release, f"rm -r {NAME}-* && tar -xf snapshot.tar && rm snapshot.tar")
+def put_snapshots_back(release: Release) -> None:
+    on_stopped_volumes(release, f"rm -r {NAME}-* && tar -xf snapshot.tar && rm snapshot.tar")
 
 
 def _delete_release(release: Release) -> None:
     release.uninstall()
-    release.kubectl("delete", "pvc", *(f"data-{pod}" for pod in _PODS))
+    release.kubectl("delete", "pvc", *(f"data-{pod}" for pod in PODS))
 
 
-def _start_behind(release: Release) -> None:
+def start_behind(release: Release) -> None:
     release.submit({})
     doctor.wait_for(release, "backup-closed")
     until("no pod is ready", lambda: "doctor" in release.controller_log().splitlines()[-1])
@@ -215,23 +215,21 @@ def behind(setup: Setup) -> bool:
         install_with_follower(release, shell)
         clients.start_pod(release)
         erased = clients.create_about(release, "user:42")
-        _take_snapshots(release, shell)
+        take_snapshots(release, shell)
         written, kept = clients.write_ledger(release), clients.create_about(release, "user:7")
-        _erase_and_back_up(release, "user:42")
+        erase_and_back_up(release, "user:42")
 
         def recover(lose: Callable[[Release], None], restore: Callable[[], object]) -> int:
             with _application(release, erased, kept):
                 lose(release)
-                _start_behind(release)
+                start_behind(release)
                 restore()
                 doctor.wait_until_passes(release, shell)
             wrong = clients.wrong_documents(release, written)
             say(f"{wrong} of {len(documents_of(written)):,} documents are wrong")
             return wrong
 
-        wrong = recover(
-            _put_snapshots_back, partial(doctor.follow, release, shell, "backup-closed")
-        )
+        wrong = recover(put_snapshots_back, partial(doctor.follow, release, shell, "backup-closed"))
         wrong += recover(_delete_release, partial(shell.follow, runbook.BEHIND))
         _rehearse(release, shell)
         _salvage(release, shell)

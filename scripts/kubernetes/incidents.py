@@ -22,18 +22,18 @@ from scripts.stage.play import LoadMonitor
 from scripts.stage.report import say
 from scripts.stage.workload.history import documents_of
 
-_POD: Final = f"{NAME}-1"
-_DATA: Final = f"/var/lib/stele/{_POD}"
+POD: Final = f"{NAME}-1"
+_DATA: Final = f"/var/lib/stele/{POD}"
 #: The container's first process is `timeout`, whose only child is the node.
 _NODE_PID: Final = "$(cat /proc/1/task/1/children)"
 
 
-def _in_node(release: Release, script: str) -> None:
-    release.kubectl("exec", _POD, "--", "sh", "-c", script)
+def signal_node(release: Release, signal: str, pod: str = POD) -> None:
+    release.kubectl("exec", pod, "--", "sh", "-c", f"kill -{signal} {_NODE_PID}")
 
 
 def _hang(release: Release, shell: Shell) -> None:
-    _in_node(release, f"kill -STOP {_NODE_PID}")
+    signal_node(release, "STOP")
     doctor.follow(release, shell, "swallowed", "silent", containing="delete pod")
 
 
@@ -41,10 +41,10 @@ def _crash(release: Release, shell: Shell) -> None:
     """Kill the node until the kubelet waits before it starts the container again."""
 
     def restarts() -> int:
-        return int(release.pods()[_POD]["status"]["containerStatuses"][0]["restartCount"])
+        return int(release.pods()[POD]["status"]["containerStatuses"][0]["restartCount"])
 
     def crashes_again() -> bool:
-        _in_node(release, f"kill -KILL {_NODE_PID}")
+        signal_node(release, "KILL")
         return restarts() >= 2
 
     until("the node keeps crashing", crashes_again)
@@ -53,39 +53,39 @@ def _crash(release: Release, shell: Shell) -> None:
 
 def _remove_database(release: Release, shell: Shell) -> None:
     """The node restarts and is rebuilt by itself, so only its former disk needs an operator."""
-    _in_node(release, f"rm -r {_DATA}")
+    release.kubectl("exec", POD, "--", "rm", "-r", _DATA)
     doctor.follow(release, shell, "unwiped")
 
 
 def _lose_volume(release: Release, shell: Shell) -> None:
     """Make the pod wait for a volume that does not exist, and replace that by the manual."""
-    claim = f"data-{_POD}"
+    claim = f"data-{POD}"
     spec = release.get("pvc", claim)["spec"] | {"volumeName": "lost"}
     release.kubectl("scale", f"deployment/{NAME}-controller", "--replicas=0")
     release.kubectl("delete", "statefulset", NAME, "--cascade=orphan")
-    release.kubectl("delete", f"pvc/{claim}", f"pod/{_POD}")
+    release.kubectl("delete", f"pvc/{claim}", f"pod/{POD}")
     release.create("PersistentVolumeClaim", claim, spec=spec)
     release.submit({})
-    until("the pod is pending", lambda: _POD in release.pods())
+    until("the pod is pending", lambda: POD in release.pods())
     say(doctor.follow(release, shell, "unknown-host", containing="describe pod")[-300:])
     (row,) = (row for row in runbook.section(runbook.FAILURES).splitlines() if "| a volume" in row)
     shell.run([runbook.for_release(*runbook.suggested_commands(row))], in_namespace=True)
 
 
 def _lose_two_volumes_while_a_node_hangs(release: Release, shell: Shell) -> None:
-    _in_node(release, f"kill -STOP {_NODE_PID}")
-    others = sorted(release.pods().keys() - {_POD})
+    signal_node(release, "STOP")
+    others = sorted(release.pods().keys() - {POD})
     release.kubectl("delete", *(f"{kind}{pod}" for pod in others for kind in ("pvc/data-", "pod/")))
     doctor.wait_for(release, "backup-wait")
     doctor.follow(release, shell, "swallowed", "silent", containing="delete pod")
 
 
 def _miss_rotation(release: Release, shell: Shell) -> None:
-    _in_node(release, f"kill -STOP {_NODE_PID}")
+    signal_node(release, "STOP")
     old = release.secret(f"{NAME}-cluster")["ca.crt"]
     release.submit({"rotation": {"start": 1, "finish": 1, "force": 1}})
     until("the old CA is retired", lambda: old not in release.secret(f"{NAME}-cluster")["ca.crt"])
-    _in_node(release, f"kill -CONT {_NODE_PID}")
+    signal_node(release, "CONT")
     doctor.follow(release, shell, "rotation-missed")
 
 

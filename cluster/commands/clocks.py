@@ -10,7 +10,7 @@ import typer
 from cluster.commands.options import Invocation
 from kvnode.views import routes
 from kvnode.views.formatting import format_duration, format_time
-from kvnode.views.nodes import ClockView
+from kvnode.views.nodes import DOWNTIME_REPORT_THRESHOLD_S, ClockView
 
 
 def clocks(
@@ -47,6 +47,8 @@ def clocks(
 
 
 def _is_unconfirmed(view: ClockView) -> bool:
+    if view.is_downtime:
+        return view.jump_s > DOWNTIME_REPORT_THRESHOLD_S
     return bool(view.jump_s or view.seconds_until_jump_accepted)
 
 
@@ -55,6 +57,9 @@ def _describe_clock_state(view: ClockView, is_confirmed: bool) -> str:
         return view.problem
     if not _is_unconfirmed(view):
         return "ok"
-    jump = f"jumped {'ahead' if view.jump_s > 0 else 'back'} by {format_duration(abs(view.jump_s))}"
+    size = format_duration(abs(view.jump_s))
+    jump = f"jumped {'ahead' if view.jump_s > 0 else 'back'} by {size}"
+    if view.is_downtime:
+        jump = f"was down for {size} according to its clock"
     when = "now" if is_confirmed else f"in {format_duration(view.seconds_until_jump_accepted)}"
     return f"{jump if view.jump_s else 'new disk'}; confirmed {when}"

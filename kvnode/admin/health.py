@@ -27,7 +27,12 @@ from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
 from kvnode.views.formatting import format_count, format_tenant
 from kvnode.views.key_usage import key_list_findings, wrapping_findings
-from kvnode.views.nodes import DECLARED_GONE_REASON, RESTORING_REASON, DrainState
+from kvnode.views.nodes import (
+    DECLARED_GONE_REASON,
+    DOWNTIME_REPORT_THRESHOLD_S,
+    RESTORING_REASON,
+    DrainState,
+)
 from kvnode.views.templates import FindingValues
 
 #: Other modules find these health checks by name.
@@ -52,9 +57,6 @@ _REPAIR_OVERDUE_MIN_S: Final = 60.0
 #: If gossip shows that a peer was active at least this long after this node lost its connection to
 #: the peer, then other nodes can still reach that peer.
 _PEER_STILL_ALIVE_MARGIN_S: Final = 1.0
-#: Downtime of the whole cluster delays the removal of expired and deleted documents. The delay is
-#: reported only if the downtime was longer than this.
-_DOWNTIME_REPORT_THRESHOLD_S: Final = 3_600.0
 #: The text of the warning about a cluster that runs with ``insecure = true``.
 INSECURE_MODE_WARNING: Final = describe_finding(make_finding("openness", "")).symptom
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
@@ -260,7 +262,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "downtime": [
             *finding_if(
                 "downtime",
-                jump_s > _DOWNTIME_REPORT_THRESHOLD_S and not guard.is_jump_witnessed,
+                jump_s > DOWNTIME_REPORT_THRESHOLD_S and not guard.is_jump_witnessed,
                 **jump,
             ),
             *finding_if("clock-unconfirmed", not (guard.is_proven or guard.is_wrong), **jump),

@@ -21,6 +21,9 @@ from kvnode.views.traces import TraceView
 
 #: The limit on events per response. A new reader needs several requests to get all events.
 EVENTS_PER_RESPONSE_MAX: Final = 500
+#: Downtime of the whole cluster delays the removal of expired and deleted documents. The delay is
+#: reported only if the downtime was longer than this.
+DOWNTIME_REPORT_THRESHOLD_S: Final = 3_600.0
 #: The maximum length of a DNS name.
 HOST_LENGTH_MAX: Final = 253
 #: If a node's health check has this header, Envoy uses the node only as a last resort.
@@ -320,6 +323,8 @@ class ClockView(msgspec.Struct):
     seconds_until_jump_accepted: float = msgspec.field(name="confirmed_in_s")
     #: Why the node distrusts its clock; empty if it does not.
     problem: str = msgspec.field(name="trouble")
+    #: Whether downtime explains the jump, because no running process has seen it.
+    is_downtime: bool = False
 
 
 class RecordLifecycleView(msgspec.Struct):

@@ -31,6 +31,7 @@ from math import inf
 from typing import Final
 
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ClockProbeReply
+from kvnode.clocks.states import ClockState
 from kvnode.errors import AdminRequestRefused
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
@@ -118,6 +119,7 @@ class ClockSkewMonitor(ServiceBase):
             guard.jump_ms / 1000,
             guard.seconds_until_confirmed,
             guard.wrong_clock_message,
+            is_downtime=guard.is_proven and guard.state is ClockState.DOWNTIME,
         )
 
     async def accept_current_time(self) -> ClockView:

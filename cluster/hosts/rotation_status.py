@@ -18,7 +18,7 @@ from cluster.hosts.files import ClusterFiles
 from cluster.install.defaults import TOKENS_DIRECTORY
 from kvnode.config.commands import quote_path
 from kvnode.security.trust import Stage, newest_authority_fingerprint
-from kvnode.topology.settings import NodeSettings, is_loopback
+from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.credentials import (
     COMMAND_TOKEN_NAME,
@@ -82,25 +82,28 @@ def used_tokens(reports: Reports) -> list[TokenUse]:
     return tokens_in_use(use for view in received_views(reports) for use in view.tokens)
 
 
-def old_operator_files(reports: Reports, generation: int) -> list[OperatorFileUse]:
-    """Return the latest use of each operator file that is older than ``generation``."""
-    uses = (use for view in received_views(reports) for use in view.operator_files)
+def old_operator_files(
+    reports: Reports, generation: int, own_name: str, renewed_at_s: float
+) -> list[OperatorFileUse]:
+    """Return the latest use of each operator file that is older than ``generation``.
+
+    A follower may finish an update with the caller's file after that was renewed. A node then keeps
+    reporting the old file, because it looks like a second copy on that host. That use is omitted.
+    """
+    uses = [use for view in received_views(reports) for use in view.operator_files]
+    renewed = {use.client for use in uses if use.name == own_name and use.generation >= generation}
+
+    def was_switching(use: OperatorFileUse) -> bool:
+        used_at_s = use.expires_at_s - use.left_s - use.idle_s
+        is_own = use.name == own_name and use.client in renewed
+        return is_own and 0 <= used_at_s - renewed_at_s + 1 <= _FOLLOWER_SWITCH_S
+
     latest = {
         (use.name, use.client): use
         for use in sorted(uses, key=lambda use: -use.idle_s)
-        if use.generation < generation
+        if use.generation < generation and not was_switching(use)
     }
     return [latest[key] for key in sorted(latest)]
-
-
-def is_own_follower(use: OperatorFileUse, host: str, renewed_at_s: float) -> bool:
-    """Return whether a use is that of the follower on ``host``, before it read the new file.
-
-    A node keeps reporting the old file then, because it looks like a second copy on that host.
-    """
-    used_at_s = use.expires_at_s - use.left_s - use.idle_s
-    is_local = use.client == host or is_loopback(use.client)
-    return is_local and 0 <= used_at_s - renewed_at_s + 1 <= _FOLLOWER_SWITCH_S
 
 
 def expiring_operator_file_findings(own: OperatorFile, reports: Reports) -> Iterator[Finding]:

@@ -5,8 +5,8 @@ account, the cluster needs ``documents.reuse_deleted_keys``.
 """
 
 import secrets
-import time
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
+from contextlib import suppress
 from typing import TypeVar
 
 import stele
@@ -15,8 +15,11 @@ T = TypeVar("T")
 
 
 class Accounts:
-    def __init__(self, store: stele.Client) -> None:
+    def __init__(self, store: stele.Client, deletions: MutableMapping[str, str]) -> None:
         self.store = store
+        #: The id of the erasure, by user who is being deleted. Keep it in your own database, so
+        #: that it outlasts a restart of the application and a restore of the cluster.
+        self.deletions = deletions
 
     def sign_up(self, name: str) -> str | None:
         """Return a new user's id, or None if the name is taken."""
@@ -43,10 +46,12 @@ class Accounts:
         except (stele.InvalidTicket, stele.Deleted, stele.TakeOutcomeUnknown):
             return None
         is_right = secrets.compare_digest(expected, code.encode(errors="replace"))
-        return user.decode() if is_right else None
+        return user.decode() if is_right and user.decode() not in self.deletions else None
 
     def save(self, user: str, title: str, text: str) -> bool:
         """Store a personal record. Returns False if the title already has another text."""
+        if user in self.deletions:
+            raise PermissionError("this account is being deleted")
         try:
             self.store.create(text, key=f"record/{user}/{title}", subjects=[user])
         except stele.KeyReused:
@@ -59,26 +64,27 @@ class Accounts:
         data = {document.key: document.content for document in found.documents if document.key}
         return data, found.complete
 
-    def delete_account(self, user: str, wait_s: int = 30) -> bool | None:
-        """Erase the user's data, and return whether no restore can bring it back.
+    def delete_account(self, user: str) -> None:
+        """Only record the deletion, because an erasure waits for every node that is down."""
+        self.deletions.setdefault(user, "")
 
-        After False, call it again later. None means that no backup follows the cluster.
+    def finish_deletions(self) -> None:
+        """Run this every few seconds. If it raises an error, the next run continues.
+
+        A user stays in ``deletions`` until no restore can bring their data back.
         """
-        erasure = self._erase(user)
-        for _ in range(wait_s):
-            if erasure.backed_up is not False:
-                break
-            time.sleep(1)
-            try:
-                erasure = self.store.get_erasure(erasure.id)
-            except stele.NoSuchErasure:
-                # The cluster was restored, perhaps from before the erasure.
-                erasure = self._erase(user)
-        return erasure.unreadable and erasure.backed_up
-
-    def _erase(self, user: str) -> stele.Erasure:
-        # Even if the cluster has no document of the user, the backup may still have one.
-        return until_known(lambda: self.store.erase_subject(user, record_missing=True))
+        for user, erasure_id in list(self.deletions.items()):
+            erasure = None
+            if erasure_id:
+                with suppress(stele.NoSuchErasure):  # the cluster was restored in the meantime
+                    erasure = self.store.get_erasure(erasure_id)
+            # Even if the cluster has no document of the user, the backup may still have one.
+            erasure = erasure or self.store.erase_subject(user, record_missing=True)
+            # ``backed_up`` is None if no backup follows the cluster.
+            if erasure.unreadable and erasure.backed_up is not False:
+                del self.deletions[user]
+            else:
+                self.deletions[user] = erasure.id
 
 
 def until_known(call: Callable[[], T], attempts: int = 4) -> T:

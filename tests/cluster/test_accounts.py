@@ -58,7 +58,7 @@ def accounts(secure):
             killer.start()
 
     with connect(secure, traceparent=before_request) as store:
-        yield Accounts(store)
+        yield Accounts(store, {})
     killer.join()
     assert len(secure.running().keys() & secure.nodes) == 2
 

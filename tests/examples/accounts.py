@@ -11,7 +11,8 @@ from threading import Barrier
 
 from tests.support.project import ROOT
 
-Accounts = runpy.run_path(str(ROOT / "docs/examples/accounts.py"))["Accounts"]
+_EXAMPLE = runpy.run_path(str(ROOT / "docs/examples/accounts.py"))
+Accounts, until_known = _EXAMPLE["Accounts"], _EXAMPLE["until_known"]
 RACES = 20
 
 
@@ -77,8 +78,10 @@ def test_deleted_account_leaves_nothing_and_frees_its_name(accounts):
     data, _ = accounts.my_data(user)
     assert (len(data), f"{code} {user}" in data.values()) == (111, False)
     accounts.delete_account(user)
+    until_known(accounts.finish_deletions)
     assert accounts.my_data(user)[0] == {}
     assert accounts.log_in(attempt, code) is None
     assert "stays" in accounts.my_data(neighbour)[0].values()
     assert accounts.sign_up(name) not in (None, user)
     accounts.delete_account("a user who never had documents")
+    until_known(accounts.finish_deletions)

@@ -16,4 +16,4 @@ def accounts():
         stele.testing.server(secure=True, reuse_deleted_keys=True) as url,
         stele.Client(url, token=url.token) as store,
     ):
-        yield Accounts(store)
+        yield Accounts(store, {})

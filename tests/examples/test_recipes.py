@@ -155,27 +155,38 @@ def test_deletion_job_erases_once_and_again_after_a_restore_until_it_is_backed_u
     assert pending() == {}
 
 
-@pytest.fixture
-def delete_account(recipes):
-    with patch("time.sleep"):
-        yield Accounts(recipes.store).delete_account
+def test_deleting_an_account_closes_it_without_waiting_for_the_cluster(recipes):
+    accounts = Accounts(recipes.store, {})
+    ticket, code = accounts.new_code("eve")
+    with patch.object(accounts, "store", None):
+        accounts.delete_account("eve")
+    assert accounts.log_in(ticket, code) is None
+    with pytest.raises(PermissionError):
+        accounts.save("eve", "title", "text")
 
 
-def test_deleted_account_is_final_only_once_it_is_backed_up(delete_account, url):
+def test_deleted_account_is_final_only_once_it_is_backed_up(recipes, url):
+    accounts = Accounts(recipes.store, {})
+    accounts.delete_account("a user without documents")
     with url.failing("incomplete"):
-        assert delete_account("a user without documents", wait_s=3) is False
-    assert delete_account("a user without documents") is True
+        accounts.finish_deletions()
+        assert accounts.deletions
+    accounts.finish_deletions()
+    assert not accounts.deletions
 
 
 @pytest.mark.parametrize(("backed_up", "request_count"), [(False, 2), (None, 1)])
 def test_account_is_erased_again_after_a_restore_and_nothing_waits_without_a_follower(
-    delete_account, recipes, backed_up, request_count
+    recipes, backed_up, request_count
 ):
+    accounts = Accounts(recipes.store, {})
+    accounts.delete_account("eve")
     final = recipes.store.erase_subject("eve", record_missing=True)
     lost = msgspec.structs.replace(final, id="0" * 32, backed_up=backed_up)
     with patch.object(stele.Client, "erase_subject", side_effect=[lost, final]) as erase:
-        assert bool(delete_account("eve")) == (backed_up is not None)
-    assert erase.call_count == request_count
+        accounts.finish_deletions()
+        accounts.finish_deletions()
+    assert (erase.call_count, accounts.deletions) == (request_count, {})
 
 
 def test_changed_record_leaves_neither_the_old_nor_a_rejected_version(recipes):

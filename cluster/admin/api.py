@@ -252,6 +252,15 @@ def _raise_if_certificate_rejected(node: NodeSettings, timeout_s: float) -> None
             raise AccessDenied(node, str(values["why"]), values) from error
 
 
+def _explain_tls_error(node: NodeSettings, error: ssl.SSLError) -> NoResponse:
+    from kvnode.security.listener import handshake_failure_reason  # noqa: PLC0415 (it imports asyncio)
+
+    # A proxy in front of a stopped node does this, so it says nothing about trust.
+    if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        return NoResponse("the connection was closed")
+    return AccessDenied(node, handshake_failure_reason(error))
+
+
 @contextmanager
 def open_response(
     node: NodeSettings,
@@ -294,11 +303,9 @@ def open_response(
         yield response
         keep_open = reuse is not None
     except ssl.SSLError as error:
-        from kvnode.security.listener import handshake_failure_reason  # noqa: PLC0415 (it imports asyncio)
-
         if is_new and response is None and not isinstance(error, ssl.SSLCertVerificationError):
             _raise_if_certificate_rejected(node, timeout_s)
-        raise AccessDenied(node, handshake_failure_reason(error)) from error
+        raise _explain_tls_error(node, error) from error
     except TimeoutError as error:
         was_connected = connection.sock is not None
         raise NoResponse(f"no response within {timeout_s:g} s") from (

@@ -6,6 +6,7 @@ A *finding* is a diagnosed problem, as ``stele status`` and ``stele doctor`` sho
 import errno
 import http.client
 import socket
+import ssl
 from collections.abc import Mapping
 from typing import Final
 
@@ -22,6 +23,8 @@ _FINDING_CODE_BY_ERROR_TYPE: Final[Mapping[type[Exception], FindingCode]] = {
     TimeoutError: "unreachable",
     socket.gaierror: "unknown-host",
     ConnectionError: "broken-off",
+    ssl.SSLEOFError: "broken-off",
+    ssl.SSLZeroReturnError: "broken-off",
     http.client.HTTPException: "broken-off",
 }
 

@@ -144,6 +144,17 @@ def test_connection_errors_map_to_distinct_findings(node, error, code):
     assert findings.diagnose_connection_error(node, error).code == code
 
 
+def test_proxy_that_closes_the_connection_is_no_failure_of_trust(node):
+    class Closing(Ready):
+        def handle(self):
+            self.request.recv(65536)
+
+    with listener(None, Closing) as port, pytest.raises(NoResponse) as raised:
+        readiness_request(at(node, port), 5.0)
+    assert not isinstance(raised.value, AccessDenied), raised.value
+    assert findings.diagnose_connection_error(node, raised.value.__cause__).code == "broken-off"
+
+
 def test_node_that_accepts_connections_but_never_responds_is_reported_as_timed_out(node):
     """This happens if the network drops large packets: TCP connects, but the handshake hangs."""
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -555,7 +555,10 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"found {format_counts(v['count'], 'corrupt record')} and has repaired only "
                 f"{format_numbers(v['replaced'], ',')}"
             ),
-            advice="start all other replicas and wait",
+            advice=(
+                "start all other replicas and wait; if it persists while they run, none has an "
+                "intact copy, so run `stele restore BACKUP`"
+            ),
             advice_by_kind={
                 "only-copy": (
                     "no other replica has a copy, so only `stele restore BACKUP` can repair them; "

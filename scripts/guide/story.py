@@ -1,5 +1,6 @@
 """One application's way through the guide. It keeps its token, its CA and its data throughout."""
 
+import re
 from typing import Final
 
 from cluster.install.users import DEFAULT_UID
@@ -12,6 +13,10 @@ _PAGE: Final = "one-host.md"
 _GROWING_PAGE: Final = "three-hosts.md"
 _PEERS: Final = ("10.0.0.2", "10.0.0.3")
 _HEALTHY_TIMEOUT_S: Final = 300.0
+#: A warning of a command, or a finding of the doctor that is more than a note.
+_WARNING_PATTERN: Final = re.compile(r"(?mi)^(?:stele:|warning|critical).*")
+#: This applies after ``take_service_uid``.
+_OTHER_UID_WARNING: Final = "the old host had another user id"
 
 
 def follow_guide(setting: Setting) -> None:
@@ -24,7 +29,7 @@ def follow_guide(setting: Setting) -> None:
     (upgrade,) = setting.guide(_PAGE, "Upgrade and repair")
     # After a new minor version, Python looks for its packages in another directory.
     host.run("mv /opt/stele/lib/python3.* /opt/stele/lib/python3.0; ! stele --version")
-    host.run(upgrade.replace("stele.pyz", "/opt/stele/stele.pyz"))
+    run_without_warnings(host, upgrade.replace("stele.pyz", "/opt/stele/stele.pyz"))
     setting.check_application("repair")
 
     host.power_off()
@@ -34,18 +39,27 @@ def follow_guide(setting: Setting) -> None:
     second, _ = grow(setting, host)
     check_timers(host)
     # A rolling upgrade goes on only once the node is back.
-    expect("and is ready" in second.run("stele install"), "an upgraded host is ready again")
+    printed = run_without_warnings(second, "stele install")
+    expect("and is ready" in printed, "an upgraded host is ready again")
 
     host.power_off()
     _replace_first_host(setting, second)
 
 
+def run_without_warnings(host: Machine, script: str, *applicable: str) -> str:
+    """Run a script, and return its output. Any warning must have one of the applicable texts."""
+    printed = host.run(script)
+    for warning in _WARNING_PATTERN.findall(printed):
+        expect(any(text in warning for text in applicable), f"{script} does not warn: {warning}")
+    return printed
+
+
 def install_first_host(setting: Setting) -> Machine:
     host = setting.new_host("first", FIRST)
     (install,) = setting.guide(_PAGE, "Install")
-    host.run(setting.with_credentials(install))
+    run_without_warnings(host, setting.with_credentials(install))
     setting.save_files(host)
-    host.run("\n".join(setting.guide(_PAGE, "Store and erase data")))
+    run_without_warnings(host, "\n".join(setting.guide(_PAGE, "Store and erase data")))
     setting.set_up_application(host)
     setting.check_application("installation")
     return host
@@ -62,7 +76,9 @@ def check_timers(host: Machine) -> None:
     """Run both jobs as their timers would. A token that lasts for seconds is soon due."""
     wait_until_healthy(host)
     brief = f"{TOKEN_FILE}-brief"
-    host.run(f"""
+    run_without_warnings(
+        host,
+        f"""
         systemctl is-active stele-check.timer; systemctl is-active stele-tokens.timer
         systemctl start stele-check
         stele token new brief --tenant shop --days 0.0001 --file {brief}
@@ -73,7 +89,8 @@ def check_timers(host: Machine) -> None:
         test "$(stat -c %U {brief})" = nobody
         rm {brief}; stele token revoke brief
         test -z "$(systemctl --failed --no-legend)"
-    """)
+    """,
+    )
 
 
 def _check_failed_night(setting: Setting, host: Machine) -> None:
@@ -102,11 +119,11 @@ def _restore(setting: Setting) -> Machine:
     host = setting.new_host("restored", FIRST, "recovery.key", "ca.key")
     take_service_uid(host)
     restore, check = setting.guide(_PAGE, "Restore after a loss")
-    host.run(setting.with_credentials(restore))
+    run_without_warnings(host, setting.with_credentials(restore), _OTHER_UID_WARNING)
     setting.check_application("restore")
     example = setting.guide(_PAGE, "Store and erase data")[0]
     post = example[example.index("post() {") : example.index("\n}\n") + 3]
-    printed = host.run(post + check)
+    printed = run_without_warnings(host, post + check)
     expect("1 Elm Street" in printed and "2 Oak Street" not in printed, f"only user-1: {printed}")
     return host
 
@@ -118,7 +135,7 @@ def grow(setting: Setting, first: Machine) -> list[Machine]:
     # The guide's reader opens a second terminal once the files are there.
     wait = "until [ -e /var/lib/stele/cluster.credentials/a3.stele ]; do kill -0 $!; sleep 1; done"
     with setting.load():
-        printed = first.run(f"{add.strip()} &\n{wait}\n{install}\nwait $!")
+        printed = run_without_warnings(first, f"{add.strip()} &\n{wait}\n{install}\nwait $!")
     expect("keeps 3 copies" in printed, f"the cluster has three copies:\n{printed}")
     setting.check_application("growth", *_PEERS)
     return hosts
@@ -131,7 +148,7 @@ def _replace_first_host(setting: Setting, peer: Machine) -> None:
     wait_until(lambda: not peer.try_run(report).returncode, _HEALTHY_TIMEOUT_S)
     host = setting.new_host("replacement", "10.0.0.4", "recovery.key", "ca.key")
     replace, confirm = setting.guide(_GROWING_PAGE, "Replace the first host")
-    host.run(setting.with_credentials(replace) + confirm)
+    run_without_warnings(host, setting.with_credentials(replace) + confirm)
     setting.check_application("replacement", host.address)
     check_timers(host)
     host.power_off(is_clean=True)

@@ -1,12 +1,21 @@
 """An incident for each finding that is critical, or that can become so."""
 
+import json
 import os
 import re
-import socket
+import socketserver
+import ssl
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
-from tests.incidents.sites import commands_in
+from kvnode.config.nodefile import read_trust_bundle
+from kvnode.config.secret import read_secret
+from kvnode.replica.quarantine import QuarantineState
+from kvnode.storage.keys import quarantine_key, record_key
+from kvnode.storage.sealing.node_keys import NodeKeys
+from kvnode.topology.ids import parse_document_id
+from tests.contract.databases import opened_rows, put_sealed
+from tests.incidents.sites import Up, commands_in
 from tests.incidents.table import incident
 from tests.support.certificates import backdate
 from tests.support.layered_backups import flip_bit
@@ -17,16 +26,8 @@ ESCALATING = {
 }
 #: Why no incident provokes a finding.
 NOT_PROVOKED = {
-    "silent": "it is the fallback for an error that has no other code, and advises as `down` does",
-    "moved": "it needs two hosts that swap addresses, but a node listens only at its own",
-    "unknown-host": "it needs control over DNS, and its advice has no command",
-    "edge-idle": "only `stele status` shows it, beside the findings about the nodes",
-    "edge-skips": "it needs a firewall between a local Envoy and its nodes",
+    "edge-skips": "it needs a firewall that blocks a local Envoy, but not the doctor beside it",
     "removals": "only a bug in Stele causes it",
-    "disk": "tests/cluster/test_disks.py fills and frees a disk; the advice has no command",
-    "clock": "tests/cluster/test_shifted_clocks.py corrects a clock; the advice has no command",
-    "damage-left": "tests/cluster/test_advice.py follows its advice, for `stele up`",
-    "damage-quarantined": "tests/cluster/test_advice.py follows its advice, for `stele up`",
 }
 
 
@@ -70,26 +71,79 @@ def paused_host(site):
     site.follow(commands_in(site.advice("swallowed"))[1])
 
 
+@contextmanager
+def _other_program_at(node, handle):
+    """Pass the connections to a stopped node's operations port to ``handle``."""
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self):
+            with suppress(OSError):
+                handle(self.request)
+
+    class Server(socketserver.ThreadingTCPServer):
+        allow_reuse_address = daemon_threads = True
+
+    with Server((node.host, node.ops_port), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield
+        finally:
+            server.shutdown()
+
+
 @incident("broken-off", "hosts")
 def port_that_closes_connections(site):
     site.stop("a3")
-    node = site.var.settings().node[-1]
-
-    def close_connections(listener):
-        with suppress(OSError):
-            while True:
-                with listener.accept()[0] as connection:
-                    connection.recv(1)
-
-    with socket.create_server((node.host, node.ops_port)) as listener:
-        (closer := threading.Thread(target=close_connections, args=[listener])).start()
-        try:
-            commands = commands_in(site.advice("broken-off"))
-        finally:
-            listener.shutdown(socket.SHUT_RDWR)
-            closer.join()
+    with _other_program_at(site.var.settings().node[-1], lambda connection: connection.recv(1)):
+        commands = commands_in(site.advice("broken-off"))
     for command in commands:
         site.follow(command)
+
+
+@incident("silent", "hosts")
+def port_that_sends_an_invalid_response(site):
+    (own,) = read_trust_bundle(site.node_file("a3")).credentials
+    site.path("a3.pem").write_text(own.certificate + own.key)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(site.path("a3.pem"))
+
+    def respond(connection):
+        with context.wrap_socket(connection, server_side=True) as secured:
+            secured.recv(65536)
+            secured.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n?")
+
+    site.stop("a3")
+    with _other_program_at(site.var.settings().node[-1], respond):
+        start = commands_in(site.advice("silent"))[0]
+    site.follow(start)
+
+
+@incident("unknown-host moved", "grown")
+def host_name_that_is_missing_and_then_wrong(site):
+    def resolve(address, *nodes):
+        for node in nodes:
+            site.hosts[node].run(f"sed -i /third/d /etc/hosts; echo {address} third >> /etc/hosts")
+
+    third = site.hosts["a3"].address
+    site.stop("a3")
+    site.stele("replace", "a3=third", "--no-wait")
+    assert "add the name to DNS or /etc/hosts" in site.advice("unknown-host")
+    resolve(third, *site.nodes)
+    site.start("a3")
+    site.wait_until_healthy()
+    resolve(site.hosts["a2"].address, "a1")
+    site.follow_advice("moved", HOST=third)
+
+
+@incident("edge-idle", "balanced")
+def load_balancer_without_nodes(site):
+    def edge():
+        return json.loads(site.try_stele("status", "-o", "json")[1])["edge"]
+
+    site.stop("a1")
+    site.wait(lambda: "start the nodes" not in str(edge()))
+    site.follow_advice("down")
+    site.wait(lambda: edge()["state"] != "ready")
 
 
 @incident("unreachable no-route heard links links-of", "grown")
@@ -197,6 +251,39 @@ def clock_that_was_set_back(site):
     site.follow_advice("clock-back")
 
 
+@incident("clock", "up hosts grown", is_harmless=False)
+def one_clock_that_is_ahead(site):
+    site.prepare_clock("a3")
+    if isinstance(site, Up):
+        # The supervisor passes its own environment to the nodes.
+        site.sh("stele down --cluster data; stele up --cluster data")
+    else:
+        site.stop("a3")
+        site.start("a3")
+    site.wait_until_healthy()
+    site.shift_clock(60)
+    assert "correct the clock" in site.advice("clock")
+    site.shift_clock(0)
+
+
+@incident("disk", "up serve hosts service grown", is_harmless=False)
+def full_disk(site):
+    data = site.data("a1")
+    site.stop("a1")
+    site.sh(f"cp -a {data} moved")
+    site.mount_small_disk(data, 600 * 2**20)
+    site.sh(f"cp -a moved/. {data}")
+    site.start("a1")
+    site.wait(lambda: site.try_stele("get", "-c", "all", "--key", "kept0")[0])
+    _accept_copied_files(site)
+    pid = site.pid("a1")
+    site.sh(f"fallocate -l $(($(df -B1 --output=avail {data} | tail -n 1) - 9999999)) {data}/other")
+    assert "free some space" in site.advice("disk")
+    site.sh(f"rm {data}/other")
+    site.wait_until_healthy()
+    assert site.pid("a1") == pid
+
+
 @incident("removed", "up serve service")
 def files_replaced_under_a_running_node(site):
     data = site.data("a1")
@@ -278,6 +365,79 @@ def all_copies_corrupt(site):
     _corrupt(site, *site.nodes)
     site.start(*site.nodes)
     site.follow_advice("(?:copies-doubted|backup-closed)")
+
+
+def _corrupt_record(site, node, document_id, *, is_orphan=False):
+    """Change a stopped node's record. The scrub quarantines an orphan only after a purge."""
+    database, document_id = site.database(node), parse_document_id(document_id)
+    if site.is_secure:
+        secret = bytes.fromhex(read_trust_bundle(site.var.node_file(node)).secret)
+    else:
+        secret = read_secret(site.var.secret_file)
+    key, node_keys = record_key(document_id), NodeKeys(secret)
+    record = opened_rows(site.path(database), key, node_keys)[key].replace(b"saved", b"waved")
+    changes = {key: record}
+    if is_orphan:
+        header = bytes(8) + bytes([QuarantineState.ORPHAN])
+        changes = {key: None, quarantine_key(document_id): header + record}
+    put_sealed(site.path(database), changes, node_keys)
+    site.sh(f"chown -R --reference {database} {database}")
+
+
+def _save(site):
+    """Store a document to corrupt. From their next start, the nodes check such records often."""
+    site.stele("config", "set", "antientropy.interval_s", "3")
+    document_id = site.stele("put", "-c", "all", content="saved").split()[0]
+    site.wait_for_backup()
+    return document_id
+
+
+def _wait_until_repaired(site, document_id):
+    """The doctor then reports the repair until the next start."""
+    site.wait(lambda: site.try_stele("get", "-c", "all", document_id)[1].strip() != "saved")
+    site.wait(lambda: re.findall("damage-(?:left|quar).*", site.stele("doctor", exit_code=None)))
+    site.stele("config", "unset", "antientropy.interval_s")
+    site.stop(*site.nodes)
+    site.start(*site.nodes)
+
+
+@incident("damage-left", "up hosts grown")
+def corrupt_record_while_the_other_replicas_are_down(site):
+    document_id = _save(site)
+    site.stop(*site.nodes)
+    _corrupt_record(site, "a1", document_id)
+    site.start("a1")
+    assert "start all other replicas and wait" in site.advice("damage-left")
+    site.start("a2", "a3")
+    _wait_until_repaired(site, document_id)
+
+
+@incident("damage-left", "up serve hosts service")
+def corrupt_record_on_all_replicas(site):
+    document_id = _save(site)
+    site.stop(*site.nodes)
+    for node in site.nodes:
+        _corrupt_record(site, node, document_id)
+    site.start(*site.nodes)
+    site.wait(lambda: site.try_stele("get", "-c", "all", "--key", "kept0")[0])
+    site.follow_advice("damage-left")
+    _wait_until_repaired(site, document_id)
+
+
+@incident("damage-quarantined", "up serve hosts service")
+def quarantined_records(site):
+    restored, given_up = _save(site), _save(site)
+    site.stop(*site.nodes)
+    for node in site.nodes:
+        for document_id in (restored, given_up):
+            _corrupt_record(site, node, document_id, is_orphan=True)
+    site.start(*site.nodes)
+    restore, give_up = commands_in(site.advice("damage-quarantined"))
+    site.wait(lambda: site.try_stele("get", "-c", "all", "--key", "kept0")[0])
+    site.follow(give_up, ID=given_up)
+    site.follow(restore)
+    site.stele("get", "-c", "all", given_up, exit_code=1)
+    _wait_until_repaired(site, restored)
 
 
 @incident("backup-closed backup-ahead", "up hosts", is_harmless=False)

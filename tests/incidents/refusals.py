@@ -96,6 +96,30 @@ def host_that_another_has_replaced(site):
     _move_backup(site, refusal, "--as-is")
 
 
+@incident("IN_USE", "service")
+def unit_that_keeps_trying_to_restore(site):
+    """Its retries must not take the running host's place while that host restarts."""
+
+    def count(text):
+        return site.sh("journalctl --unit=heir --output=cat").count(text)
+
+    port, advice = site.port_base + 111, "off for good, add --alone"
+    site.sh(f"""
+        install -d -o stele -g stele -m 700 /var/lib/heir
+        cp -p {site.directory}/recovery.key /var/lib/heir
+        stele unit --serve /var/lib/heir --backup {site.backup} --port {port} > heir.service
+        cp heir.service /etc/systemd/system; systemctl daemon-reload; systemctl start heir
+    """)
+    site.wait(lambda: not count("stop it for good, and add --alone"))
+    site.stop("a1")
+    # The second of these attempts has run entirely while the host was stopped.
+    earlier = count(advice)
+    site.wait(lambda: count(advice) < earlier + 2)
+    site.start("a1")
+    site.check()
+    site.sh("systemctl stop heir; rm -r /var/lib/heir /etc/systemd/system/heir.service")
+
+
 @incident("IS_REHEARSAL IS_NO_REHEARSAL EARLIER_REHEARSAL", "serve service")
 def restore_beside_the_running_host(site):
     _, refusal = _restore_elsewhere(site, "test", exit_code=1)

@@ -11,7 +11,8 @@ _COMMANDS = """
     rm --key routine; recover --since 1m --dry-run; erase --subject routine
     put --key once; take --key once; secret create --purpose login --ttl 60
     config get; config set http.connections_max 5000; config unset http.connections_max
-    backup verify BACKUP; backup verify BACKUP --live; restore BACKUP; repair; restart a1
+    backup verify BACKUP; backup verify BACKUP --live; restore BACKUP; repair
+    restart a1; clocks
     + token new routine --tenant routine --file routine.token; + token renew routine.token
     + token list; + token revoke routine; + renew; + rotate start; + rotate status; + rotate finish
 """
@@ -24,8 +25,6 @@ _WARNING_PATTERN = re.compile(
 
 @incident("routine", "up secure-up serve hosts service grown")
 def routine_commands(site):
-    # A node that was just restarted waits until its clock is confirmed.
-    site.wait(lambda: site.try_stele("clocks")[0])
     warnings = []
     for command in filter(None, map(str.strip, re.split("[;\n]", _COMMANDS))):
         if site.is_secure or not command.startswith("+"):
@@ -44,7 +43,4 @@ def _applies(site, command, warning):
         return "had a key" in warning
     if command == "renew":
         return not site.is_served and "backup host" in warning
-    if "old operator file" in warning:
-        # The command cannot tell a separate follower on its machine from a copy of the file.
-        return not site.is_served
     return command == "rotate start" and "Replace every copy" in warning

@@ -12,8 +12,9 @@ import shutil
 import signal
 import subprocess
 import sys
+import textwrap
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from cluster.directory import ClusterDirectory
@@ -23,6 +24,7 @@ from scripts.stage.disks import DISK_FINDINGS
 from scripts.stage.processes import kill_all_under
 from tests.cluster.mixed import SITECUSTOMIZE
 from tests.support.clusters import QUICK, typed
+from tests.support.mounts import small_disk
 
 WITHIN_S = 120
 SETTINGS = f"{QUICK}[replication]\npartitions = 8\n[edge]\nport = 0\ndrain_s = 0\n"
@@ -47,6 +49,8 @@ class Site:
 
     def __init__(self):
         self._kept, self._erased, self._may_be_lost = [], [], set()
+        #: Is closed with the site.
+        self._stack = ExitStack()
 
     def run(self, script):
         """Return the exit code and all output of a shell script."""
@@ -153,6 +157,9 @@ class Site:
     def data(self, node):
         return f"{self.directory}/nodes/{node}"
 
+    def database(self, node):
+        return self.data(node)
+
     def pid(self, node):
         nodes = json.loads(self.try_stele("status", "-o", "json")[1])["nodes"]
         return next(found["pid"] for found in nodes if found["id"] == node)
@@ -250,11 +257,28 @@ class LoopbackSite(Site):
     def follower_pid(self):
         return self._processes["follower"].pid
 
+    def mount_small_disk(self, directory, size_bytes):
+        self._stack.enter_context(small_disk(self.path(directory), size_bytes))
+
+    def prepare_clock(self, node=""):
+        """Let ``shift_clock`` set the clock of a node, or of all processes, from the next start."""
+        is_affected = f"re.search(r'\\b{node}\\b', ' '.join(sys.orig_argv))"
+        (self.root / "sitecustomize.py").write_text(
+            f"import re, sys\nif {is_affected}:\n{textwrap.indent(SITECUSTOMIZE, '    ')}"
+        )
+        self.shift_clock(0)
+        self._variables |= {"PYTHONPATH": str(self.root), "SHIFTS": str(self.root / "shifts")}
+
+    def shift_clock(self, seconds):
+        (self.root / "shifts.new").write_text(f"{seconds} 0")
+        (self.root / "shifts.new").replace(self.root / "shifts")
+
     def close(self):
         for process in self._processes.values():
             process.kill()
             process.wait()
         kill_all_under(self.root)
+        self._stack.close()
         for claim in self._claims:
             claim.close()
 
@@ -298,14 +322,18 @@ class ShiftedClock(Up):
     nodes = ("a1",)
 
     def open(self):
-        (self.root / "sitecustomize.py").write_text(SITECUSTOMIZE)
-        self.shift_clock(0)
-        self._variables |= {"PYTHONPATH": str(self.root), "SHIFTS": str(self.root / "shifts")}
+        self.prepare_clock()
         super().open()
 
-    def shift_clock(self, seconds):
-        (self.root / "shifts.new").write_text(f"{seconds} 0")
-        (self.root / "shifts.new").replace(self.root / "shifts")
+
+class Balanced(Up):
+    """Envoy runs in front of the node."""
+
+    nodes = ("a1",)
+
+    def open(self):
+        (self.root / "config.toml").write_text(SETTINGS.replace("port = 0\n", ""))
+        super().open()
 
 
 class Serve(LoopbackSite):
@@ -369,6 +397,9 @@ class Hosts(LoopbackSite):
     def data(self, node):
         return f"disks/{node}"
 
+    def database(self, node):
+        return f"{self.data(node)}/{node}"
+
     def node_file(self, node):
         """Return the host's own copy of its node file."""
         file = self.root / "etc" / node / "node.stele"
@@ -378,7 +409,7 @@ class Hosts(LoopbackSite):
         return file
 
     def pid(self, node):
-        return processes.file_lock_holder_pid(self.root / self.data(node) / node / "LOCK")
+        return processes.file_lock_holder_pid(self.root / self.database(node) / "LOCK")
 
     def stop(self, *nodes):
         for node in nodes:
@@ -405,6 +436,7 @@ SITES = {
     "secure-up": SecureUp,
     "two-regions": TwoRegions,
     "shifted-clock": ShiftedClock,
+    "balanced": Balanced,
     "serve": Serve,
     "hosts": Hosts,
 }

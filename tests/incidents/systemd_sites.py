@@ -3,7 +3,6 @@
 import os
 import shlex
 import subprocess
-from contextlib import ExitStack
 from pathlib import Path
 
 from cluster.directory import ClusterDirectory
@@ -11,6 +10,7 @@ from scripts.guide import story
 from scripts.guide.machines import build_image
 from scripts.guide.setting import FIRST, TARGET, TOKEN_FILE, Setting, Supplies
 from scripts.hosts.network import network
+from tests.cluster.mixed import SITECUSTOMIZE
 from tests.incidents.sites import Site
 from tests.support.project import ROOT
 
@@ -30,7 +30,6 @@ class Service(Site):
     def __init__(self, root):
         super().__init__()
         self.root, self.directory, self.backup = root, "/var/lib/stele", TARGET
-        self._stack = ExitStack()
 
     def open(self):
         cache = Path(os.environ[CACHE_VARIABLE]).absolute()
@@ -40,7 +39,8 @@ class Service(Site):
         self.net = self._stack.enter_context(network())
         self.setting = Setting(self.net, self.root, supplies, self._stack)
         self.host = self.setting.new_host("a1", FIRST)
-        self.sh(f"python3 stele.pyz install --backup {TARGET} --name {FIRST} --interval 1")
+        install = f"python3 stele.pyz install --backup {TARGET} --name {FIRST} --interval 1"
+        story.run_without_warnings(self.host, install)
 
     @property
     def var(self):
@@ -71,6 +71,9 @@ class Service(Site):
         """Start the service, and return the end of its log."""
         return self.stele("up", exit_code=1)
 
+    def mount_small_disk(self, directory, size_bytes):
+        self.sh(f"mount -t tmpfs -o size={size_bytes} tmpfs {directory}")
+
     def close(self):
         self._stack.close()
 
@@ -98,6 +101,18 @@ class Grown(Service):
     def start(self, *nodes):
         for node in nodes:
             self.hosts[node].run("systemctl start stele")
+
+    def prepare_clock(self, node):
+        """Let ``shift_clock`` set the clock of a host's Python, from its next start."""
+        self._shifted = self.hosts[node]
+        self.shift_clock(0)
+        (packages,) = self._shifted.path("/opt/stele/lib").glob("python3*/site-packages")
+        code = SITECUSTOMIZE.replace('os.environ["SHIFTS"]', '"/etc/shifts"')
+        (packages / "shifted.py").write_text(code)
+        (packages / "shifted.pth").write_text("import shifted\n")
+
+    def shift_clock(self, seconds):
+        self._shifted.run(f"echo {seconds} 0 > shifts; mv shifts /etc/shifts")
 
     def block_port(self, node, port):
         """Drop what arrives at a port, and what leaves for it. ``unblock`` undoes that."""

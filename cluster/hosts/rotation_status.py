@@ -224,8 +224,10 @@ def credentials_findings(
             yield make_finding("credentials-unread", *unread)
         return
     step = repeatable_step(stage)
+    # The chart's controller does not repeat a forced step, but a new pod gets the current file.
+    node_kind = "restart" if cluster.var.helm_release else "node"
     for name, reason in find_lagging(reports, own.stage, own.authority).items():
-        kind = "service" if name.startswith(service_name("")) else "node"
+        kind = "service" if name.startswith(service_name("")) else node_kind
         severity = None if stage.is_rotating else Severity.CRITICAL
         yield make_finding(
             "rotation-lagging", name, severity=severity, why=reason, phase=step, kind=kind
@@ -236,7 +238,7 @@ def credentials_findings(
             continue
         if generation in stage.accepted_generations:
             why = "does not accept the new credentials"
-            yield make_finding("rotation-lagging", node.id, why=why, phase=step, kind="node")
+            yield make_finding("rotation-lagging", node.id, why=why, phase=step, kind=node_kind)
         else:
             yield left_behind_finding(cluster.var, node, files.node_file_path(node.id))
 

@@ -76,6 +76,10 @@ _TOKEN_FILE_ADVICE: Final[Mapping[str, Template]] = {
 _REGION_RUNBOOK: Final = 'if it does not return, see "Losing a region" in docs/regions.md'
 
 
+def _advise_restart_with_node_file(v: TemplateContext) -> str:
+    return f"load its current node file with `stele restart {v['nodes']}`"
+
+
 def _advise_new_token(v: TemplateContext) -> str:
     return (
         f"replace it with `stele token new {first_value(v['arguments'])}`, or renew a file that "
@@ -400,6 +404,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                     f"update it with `stele rotate {first_value(v['phase'])} --service "
                     "HOST:OPS_PORT`, unless it is not yours"
                 ),
+                "restart": _advise_restart_with_node_file,
             },
         ),
         "rotation-missed": FindingType(
@@ -414,9 +419,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "The rotation was finished without this node. Its peers reject it, and it still "
                 "accepts old tokens."
             ),
-            advice_by_kind={
-                "restart": lambda v: f"load its current node file with `stele restart {v['nodes']}`"
-            },
+            advice_by_kind={"restart": _advise_restart_with_node_file},
         ),
         "provider": FindingType(
             Severity.WARNING,
@@ -1141,8 +1144,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=lambda v: (
                 (
-                    "if the data is lost, `stele restore BACKUP` brings it back, which `stele "
-                    "serve --backup` does by itself once it can read the backup; otherwise, "
+                    "if the data is lost, `stele restore BACKUP` brings it back, which a single "
+                    "host does by itself once it can read its backup; otherwise, "
                 )
                 * (v.get("kind") == "backup")
                 + "choose the node with the most complete data: `stele trust "

@@ -14,4 +14,5 @@ balancers.py   starts Envoy or HAProxy        disks.py     small disks for full-
 processes.py   lists and kills processes      quantile.py  latency quantiles
 s3.py          starts MinIO                   sickness.py  sick disks and lost packets
 expect.py      fails a script if a condition does not hold
+certificates.py  issues certificates that have expired, or soon will
 """

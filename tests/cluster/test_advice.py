@@ -27,11 +27,11 @@ from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS
 from kvnode.storage.keys import RECORD_PREFIX, quarantine_key, record_key
 from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.ids import parse_document_id
+from scripts.stage.certificates import backdate
 from scripts.stage.cluster import ClusterError, wait_until
 from scripts.stage.disks import DISK_FINDINGS
 from tests.cluster.hosts import WITHIN_S, Hosts
 from tests.contract.databases import opened_rows, put_sealed
-from tests.support.certificates import backdate
 from tests.support.clusters import QUICK, Cluster, typed
 
 pytestmark = pytest.mark.cluster

@@ -26,9 +26,9 @@ from cluster.hosts.files import ClusterFiles
 from cluster.local import first_host
 from cluster.local.preparation import is_running
 from kvnode.security.authority import certificate_hosts, expires_at_s
+from scripts.stage.certificates import backdate
 from scripts.stage.cluster import wait_until
 from tests.cluster.served import WITHIN_S, Served
-from tests.support.certificates import backdate
 from tests.support.clusters import typed
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("growth")]

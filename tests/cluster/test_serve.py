@@ -24,9 +24,9 @@ from cluster.planner import plan_cluster
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.template import render_cluster_file
 from kvnode.security.authority import expires_at_s
+from scripts.stage.certificates import backdate
 from scripts.stage.cluster import wait_until
 from tests.cluster.served import WITHIN_S, Served
-from tests.support.certificates import backdate
 
 pytestmark = pytest.mark.cluster
 

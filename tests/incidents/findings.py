@@ -14,10 +14,10 @@ from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import quarantine_key, record_key
 from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.ids import parse_document_id
+from scripts.stage.certificates import backdate
 from tests.contract.databases import opened_rows, put_sealed
 from tests.incidents.sites import Up, commands_in
 from tests.incidents.table import incident
-from tests.support.certificates import backdate
 from tests.support.layered_backups import flip_bit
 
 #: The catalog lists these as warnings, but their severity rises with the problem.

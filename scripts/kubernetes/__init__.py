@@ -13,6 +13,8 @@
     advice.py      a scenario that follows the advice of the notes, nodes, Jobs and controller
     followed.py    a scenario in which a cluster falls behind the backup that follows it
     incidents.py   a scenario that provokes critical findings, and follows their advice
+    disasters.py   a scenario that does the same for outages and refusals, without load
+    unprovoked.py  the critical findings and the refusals that no scenario provokes, and why
 
 KUBECONFIG names the cluster. Each scenario creates its own namespaces, and deletes them at the end.
 """

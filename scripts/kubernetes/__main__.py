@@ -16,6 +16,7 @@ from scripts.command import run
 from scripts.kubernetes import (
     advice,
     changes,
+    disasters,
     followed,
     incidents,
     lifecycle,
@@ -49,6 +50,7 @@ _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "advice": (advice.advice, ""),
     "behind": (followed.behind, "s3"),
     "incidents": (incidents.incidents, "s3"),
+    "disasters": (disasters.disasters, "s3"),
     "regions": (recovery.regions, ""),
     "upgrade": (partial(lifecycle.upgrade, gitops=False), "previous"),
     "upgrade-apply": (partial(lifecycle.upgrade, gitops=True), "previous"),
@@ -88,10 +90,16 @@ def main(
     keep: Annotated[
         bool, typer.Option("--keep", help="Do not delete the namespaces at the end.")
     ] = False,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(help=f"Limit `disasters` to these: {', '.join(disasters.DISASTERS)}."),
+    ] = None,
 ) -> None:
     """Test the chart on the Kubernetes cluster of KUBECONFIG."""
     if unknown := [name for name in names or () if name not in _SCENARIOS]:
         raise typer.BadParameter(f"there is no scenario {unknown[0]}; see --help.")
+    if unknown := [name for name in only or () if name not in disasters.DISASTERS]:
+        raise typer.BadParameter(f"there is no disaster {unknown[0]}; see --help.")
     if previous_commit not in _ROLLING_RELEASES:
         raise typer.BadParameter(f"there is no rolling upgrade from {previous_commit}; see --help.")
     try:
@@ -99,7 +107,8 @@ def main(
     except (OSError, subprocess.SubprocessError) as error:
         typer.echo(f"kubernetes: cannot reach the cluster of KUBECONFIG: {error}", err=True)
         raise typer.Exit(2) from error
-    setup = Setup(image, later, previous, RELEASES[previous_commit], address, s3, values, keep)
+    release = RELEASES[previous_commit]
+    setup = Setup(image, later, previous, release, address, s3, values, keep, only or ())
     outcomes = {name: _outcome(name, setup) for name in names or _SCENARIOS}
     for name, outcome in outcomes.items():
         say(f"{name}: {outcome}")

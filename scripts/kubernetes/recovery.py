@@ -7,9 +7,10 @@ from functools import partial
 from typing import Final
 
 from kvnode.security.authority import new_certificate_authority
-from scripts.kubernetes import clients
+from scripts.kubernetes import clients, doctor
 from scripts.kubernetes.lifecycle import succeeded
 from scripts.kubernetes.release import NAME, Object, Release, Setup, namespace, until
+from scripts.kubernetes.shell import advice_in, operator_shell
 from scripts.stage.expect import expect
 from scripts.stage.play import LoadMonitor
 from scripts.stage.report import say
@@ -141,11 +142,16 @@ def _lose_region(survivor: Release, lost: Release, written: Sequence[Operation])
 
 
 def _forget_region(survivor: Release) -> None:
+    # For the first minutes, the advice is the manual's section, which has the next command.
+    advice_in(doctor.wait_for(survivor, "region-lost")["do"])
     survivor.stele("region", "gone", "us", "--yes")
     survivor.deploy(regions={"eu": survivor.values["regions"]["eu"]})
     survivor.wait_until_healthy()
     survivor.restart(f"{NAME}-1")
     survivor.wait_until_healthy()
+    with operator_shell(survivor) as shell:
+        doctor.follow(survivor, shell, "unwiped")
+    until("the doctor passes", partial(survivor.stele, "doctor"))
 
 
 def _failed_only_to_confirm_misses(monitor: LoadMonitor, history: Sequence[Operation]) -> bool:

@@ -43,6 +43,7 @@ class Setup:
     s3: str
     values: Path | None
     keep: bool
+    only: Sequence[str]
 
 
 def until(what: str, condition: Callable[[], object]) -> None:

@@ -29,10 +29,12 @@ from kvnode.views.catalog import FINDING_TYPES_BY_CODE
 from kvnode.views.chart import HelmRelease
 from kvnode.views.findings import describe_finding, make_finding
 from kvnode.views.pasting import RemoteCommandRewriter
-from scripts.kubernetes import runbook
+from kvnode.views.templates import Severity
+from scripts.kubernetes import runbook, unprovoked
 from scripts.kubernetes.release import TREE
 from scripts.kubernetes.shell import advice_in
 from scripts.reference.troubleshooting import EXAMPLE_VALUES, EXAMPLE_VALUES_BY_KIND
+from tests.incidents.findings import ESCALATING
 from tests.support.backups import write_backup
 
 RELEASE = Release("docs", "prod")
@@ -122,7 +124,7 @@ def test_findings_advise_only_kubectl(code):
     pod = SETTINGS.node[0]
     nodes = [replace(pod, id=name) for name in ("a1", "a2", "a3", "b1", "b2")]
     style = RemoteCommandRewriter("stele", "DIR", nodes)
-    for kind in ["", *FINDING_TYPES_BY_CODE[code].advice_by_kind]:
+    for kind in ["", "backup", "closed", *FINDING_TYPES_BY_CODE[code].advice_by_kind]:
         values = (
             EXAMPLE_VALUES | {"host": pod.host, "kind": kind} | EXAMPLE_VALUES_BY_KIND.get(kind, {})
         )
@@ -130,6 +132,17 @@ def test_findings_advise_only_kubectl(code):
         assert "--take-over" not in re.sub('"stele [^"]*"', "", advice)
         for command in advice_in(advice):
             assert command.startswith("kubectl --namespace prod ")
+
+
+def test_each_critical_finding_has_a_scenario_or_a_reason():
+    critical = ESCALATING | {
+        code for code, entry in FINDING_TYPES_BY_CODE.items() if entry.severity is Severity.CRITICAL
+    }
+    scenarios = "".join(file.read_text() for file in (TREE / "scripts/kubernetes").glob("*.py"))
+    calls = "".join(re.findall(r"doctor\.(?:follow|wait_for)\b.*", scenarios))
+    excused = unprovoked.CANNOT_OCCUR | unprovoked.NOT_PROVOKED
+    assert {code for code in critical if f'"{code}"' not in calls} <= excused.keys()
+    assert {name for name in excused if " " not in name} <= critical
 
 
 @pytest.mark.parametrize(

@@ -124,15 +124,26 @@ def host_name_that_is_missing_and_then_wrong(site):
         for node in nodes:
             site.hosts[node].run(f"sed -i /third/d /etc/hosts; echo {address} third >> /etc/hosts")
 
+    def deploy(printed):
+        site.sh("\n".join(re.findall(r"(?m)^  (?:scp|ssh) .*", printed)))
+
     third = site.hosts["a3"].address
     site.stop("a3")
-    site.stele("replace", "a3=third", "--no-wait")
+    printed = site.stele("replace", "a3=third", "--no-wait")
     assert "add the name to DNS or /etc/hosts" in site.advice("unknown-host")
     resolve(third, *site.nodes)
-    site.start("a3")
+    deploy(printed)
     site.wait_until_healthy()
+    # While its peers reach the node, the finding is ``heard``.
+    site.stop("a3")
     resolve(site.hosts["a2"].address, "a1")
-    site.follow_advice("moved", HOST=third)
+    (replace,) = commands_in(site.advice("moved"))
+    # It waits until its steps were taken in another terminal.
+    with site.host.start(f"{replace.replace('HOST', third)} | tee printed") as replacing:
+        site.wait(lambda: site.run("grep '^  ssh' printed")[0])
+        deploy(site.sh("cat printed"))
+        output, _ = replacing.communicate()
+    assert replacing.returncode == 0, output
 
 
 @incident("edge-idle", "balanced")

@@ -17,7 +17,7 @@ from kvnode.security.identity import CERTIFICATE_VALIDITY_DAYS
 from scripts.kubernetes import clients, doctor, followed
 from scripts.kubernetes.incidents import POD, signal_node
 from scripts.kubernetes.recovery import s3_values
-from scripts.kubernetes.release import NAME, Release, Setup, namespace, until
+from scripts.kubernetes.release import NAME, TOKENS, Release, Setup, namespace, until
 from scripts.kubernetes.shell import Shell, advice_in, operator_shell
 from scripts.stage.certificates import backdate
 from scripts.stage.expect import expect
@@ -75,19 +75,23 @@ def _miss_the_start_of_a_rotation(release: Release, shell: Shell) -> None:
     until("it has started", lambda: _cluster(release).state.confirmed_stage > before.number)
     signal_node(release, "CONT")
     doctor.follow(release, shell, "rotation-lagging")
-    release.wait()
-    _replace_clients(release)
-    release.deploy(rotation={"start": number, "finish": number})
+    _finish_rotation(release, number)
 
 
 def _cluster(release: Release) -> Cluster:
     return Cluster.from_secret(release.secret(_SECRET))
 
 
-def _replace_clients(release: Release) -> None:
-    """A new pod has the present credentials at once."""
+def _finish_rotation(release: Release, number: int) -> None:
+    """Switch the applications to their new tokens, for which the last step waits."""
+    release.wait()
     release.kubectl("delete", "pod", clients.POD)
     clients.start_pod(release)
+    for application in TOKENS:
+        token = release.secret(f"{NAME}-token-{application}")["token"]
+        status, _ = clients.send(release, "/documents?key=absent", token=token)
+        expect(status == 404, f"the new token of {application} works")
+    release.deploy(rotation={"start": number, "finish": number})
 
 
 def _aged(cluster: Cluster, directory: Path) -> Cluster:
@@ -140,9 +144,9 @@ def _lose_node_keys(release: Release, shell: Shell) -> None:
 def _restore_with_an_old_secret(release: Release, shell: Shell) -> None:
     """Restore into a new release from a wrong location, with a wrong key, and a rotation behind."""
     kept, saved = clients.create_about(release, "user:7"), release.secret(_SECRET)
-    rotation = dict.fromkeys(("start", "finish"), _cluster(release).stage.generation + 1)
-    release.deploy(rotation=rotation)
-    _replace_clients(release)
+    number = _cluster(release).stage.generation + 1
+    release.submit({"rotation": {"start": number}})
+    _finish_rotation(release, number)
     doctor.wait_until_passes(release, shell)
     other_key = release.kubectl(
         "exec", POD, "--", "sh", "-c", "stele backup new-key /tmp/key >&2 && cat /tmp/key"
@@ -159,7 +163,7 @@ def _restore_with_an_old_secret(release: Release, shell: Shell) -> None:
         refusal = heir.wait_for_log("1 rotation behind")
         advice_in(refusal)
         expect("set rotation.start" in refusal, "the refusal names the values to set")
-        heir.submit({"rotation": rotation})
+        heir.submit({"rotation": release.values["rotation"]})
         heir.wait()
         before_restore = heir.controller_log().partition("documents restored")[0]
         expect("issue a token" not in before_restore, "no token is issued before the restore")

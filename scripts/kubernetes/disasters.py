@@ -71,7 +71,7 @@ def _miss_the_start_of_a_rotation(release: Release, shell: Shell) -> None:
     signal_node(release, "STOP")
     before = _cluster(release).stage
     number = before.generation + 1
-    release.submit({"rotation": {"start": number, "force": number}})
+    release.submit({"rotation": {"start": number, "finish": number - 1, "force": number}})
     until("it has started", lambda: _cluster(release).state.confirmed_stage > before.number)
     signal_node(release, "CONT")
     doctor.follow(release, shell, "rotation-lagging")
@@ -145,7 +145,7 @@ def _restore_with_an_old_secret(release: Release, shell: Shell) -> None:
     """Restore into a new release from a wrong location, with a wrong key, and a rotation behind."""
     kept, saved = clients.create_about(release, "user:7"), release.secret(_SECRET)
     number = _cluster(release).stage.generation + 1
-    release.submit({"rotation": {"start": number}})
+    release.submit({"rotation": {"start": number, "finish": number - 1}})
     _finish_rotation(release, number)
     doctor.wait_until_passes(release, shell)
     other_key = release.kubectl(

@@ -30,7 +30,7 @@ from kvnode.views import routes
 from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.nodes import AdminJobProgress
-from kvnode.views.pasting import advice_to_take_back
+from kvnode.views.pasting import ADVICE_FOR_DATABASE_OF_POD, advice_to_take_back
 
 #: After a recovery, how long nodes may make no progress before their reason is looked for.
 _FIRST_WAIT_S: Final = 5.0
@@ -301,10 +301,13 @@ def recover_databases(call: Invocation) -> None:
     if var.has_grown:
         paths = var.node_directory(FIRST_NODE).absolute(), var.node_file(FIRST_NODE).absolute()
         advice += f". For {FIRST_NODE}, {advice_to_take_back(FIRST_NODE, *map(str, paths))}"
-    var.require_local_cluster(
-        "To recover a document, pass its id or --key. To recover a node's database, "
-        f"{advice}. Then run `stele trust` if `stele doctor` suggests it."
+    for_database = (
+        ADVICE_FOR_DATABASE_OF_POD
+        if var.helm_release
+        else f"To recover a node's database, {advice}. Then run `stele trust` if `stele doctor` "
+        "suggests it"
     )
+    var.require_local_cluster(f"To recover a document, pass its id or --key. {for_database}.")
     recoverable = {
         node.id: directories
         for node in settings.node

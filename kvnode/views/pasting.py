@@ -20,6 +20,11 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.chart import HelmRelease, cite_runbook, name_values
 from kvnode.views.formatting import format_list
 
+#: The recovery of a database needs its node to be stopped, which would end the pod.
+ADVICE_FOR_DATABASE_OF_POD: Final = (
+    "A pod on Kubernetes cannot recover a node's old database, so follow "
+    f"{cite_runbook('Restore a cluster that is behind its backup')}"
+)
 _BACKQUOTED_COMMAND_PATTERN: Final = re.compile(r"`[^`]*`")
 DEFAULT_NODE_FILE_PATH: Final = "/etc/stele/node.stele"
 _CLUSTER_OPTION_PATTERN: Final = re.compile(r"--var|--cluster")
@@ -326,5 +331,6 @@ def advice_for_copied_database(node: str, directory: str) -> str:
         "if no other replica has the data, as after copying all running nodes, recover the old "
         "database first: run `stele recover` in a local cluster; otherwise "
         f"{advice_to_take_back(node, directory)}; once that is done for all such nodes, run "
-        "`stele trust --yes NODE` for the one with the most complete data"
+        "`stele trust --yes NODE` for the one with the most complete data. "
+        f"{ADVICE_FOR_DATABASE_OF_POD}"
     )

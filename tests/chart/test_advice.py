@@ -100,6 +100,12 @@ def test_receipt_of_another_cluster_names_the_secret(stele, monkeypatch, is_sign
     assert advice_in(message, cites=runbook.LOST_RELEASE) == []
 
 
+def test_recovery_of_a_database_advises_a_restore_instead_of_a_command_for_hosts(stele):
+    message = " ".join(stele("recover").split())
+    assert "runuser" not in message
+    assert f'"{runbook.BEHIND}" in docs/kubernetes.md' in message
+
+
 def test_restore_of_another_releases_backup_advises_its_identity_secret(stele):
     assert advice_in(stele("restore", "other"), cites=runbook.NEW_RELEASE) == []
 

@@ -41,7 +41,7 @@ from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.follower import BACKUP_LAG_WARNING_S, least_lagging
 from kvnode.views.formatting import format_count
 from kvnode.views.layout import LayoutView, count_moved_replicas, max_copies_per_zone
-from kvnode.views.nodes import AWAITING_FOLLOWER_REASON, NodeStatus
+from kvnode.views.nodes import NodeStatus
 from kvnode.views.outages import mark_brief_outages
 from kvnode.views.rejections import classify_rejection
 
@@ -319,10 +319,7 @@ def _fenced_partition_findings(
         waiting = [owner for owner in owners if partition in fenced.get(owner, ())]
         if waiting and all(owner in waiting or owner not in fenced for owner in owners):
             stuck.setdefault(owners, set()).add(partition)
-    # Nodes on empty databases know of their follower only once it has reached them.
-    is_followed = least_lagging(status.followed_backup for status in statuses.values()) or any(
-        AWAITING_FOLLOWER_REASON in status.reasons for status in statuses.values()
-    )
+    is_followed = least_lagging(status.followed_backup for status in statuses.values())
     for owners, partitions in stuck.items():
         silent = [owner for owner in owners if owner not in fenced]
         documents = {
@@ -330,7 +327,8 @@ def _fenced_partition_findings(
         }
         fullest = max(documents, key=lambda name: documents[name])
         code: FindingCode = "copies-silent" if silent else "copies-doubted"
-        if is_followed and not silent:
+        # Nodes on empty databases know of a backup only once its follower has reached them.
+        if (is_followed or not documents[fullest]) and not silent:
             yield make_finding(code, *owners, count=len(partitions), fullest=fullest, kind="backup")
         else:
             yield make_finding(code, *(silent or owners), count=len(partitions), fullest=fullest)

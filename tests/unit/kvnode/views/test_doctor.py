@@ -19,13 +19,7 @@ from kvnode.views.doctor import (
 )
 from kvnode.views.findings import Severity, describe_finding, make_finding
 from kvnode.views.follower import FollowedBackupView
-from kvnode.views.nodes import (
-    AWAITING_FOLLOWER_REASON,
-    DrainState,
-    MemberView,
-    PendingHints,
-    RegionLinkView,
-)
+from kvnode.views.nodes import DrainState, MemberView, PendingHints, RegionLinkView
 from kvnode.views.outages import BRIEF_OUTAGE_MAX_S
 from kvnode.views.settings import SettingsView, settings_findings
 from tests.support.cluster_views import ALL, SETTINGS, changing, says, silent, sound
@@ -316,11 +310,11 @@ def test_partition_fenced_on_all_replicas_produces_a_single_finding():
     assert one.values == {"count": 1, "fullest": "a2"}
 
 
-def test_fenced_nodes_that_await_their_follower_are_advised_to_restore():
-    """Regression: until it had reached them, the only advice was to trust an empty node."""
+def test_fenced_nodes_without_documents_are_advised_to_restore():
+    """Regression: until their follower came, the only advice was to trust an empty node."""
     views = sound()
-    reasons = ["1 partitions are fenced", AWAITING_FOLLOWER_REASON]
-    says(views, *ALL, fenced_partitions=[7], ready=False, reasons=reasons)
+    reasons = ["1 partitions are fenced"]
+    says(views, *ALL, fenced_partitions=[7], ready=False, reasons=reasons, documents_estimate=0)
     (stuck,) = (finding for finding in findings(views) if finding.code == "copies-doubted")
     assert describe_finding(stuck).advice.startswith("if the data is lost, `stele restore BACKUP`")
 

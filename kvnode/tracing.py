@@ -22,7 +22,7 @@ Source of the model: W3C Trace Context, OpenTelemetry's tracing API.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import chain, repeat
@@ -160,7 +160,10 @@ def use_span(span: OpenSpan | None) -> Iterator[None]:
     try:
         yield
     finally:
-        CURRENT_SPAN.reset(before)
+        # The garbage collector closes an abandoned request in another context, which has nothing to
+        # reset. An error here would make that request's callers run again.
+        with suppress(ValueError):
+            CURRENT_SPAN.reset(before)
 
 
 class Tracer:

@@ -1,6 +1,7 @@
 """Tracing: which requests are sampled, how traces are stored, and how they are exported."""
 
 import asyncio
+import contextvars
 import threading
 from unittest.mock import patch
 
@@ -423,3 +424,15 @@ async def test_error_for_a_missing_otel_library_includes_the_install_command(mon
     with pytest.raises(CannotStart, match=r"pip install '\.\[otel\]'"):
         async with export_spans(new_tracer()[0], settings, structlog.get_logger()):
             pass
+
+
+def test_abandoned_request_can_be_closed_in_another_context():
+    """The garbage collector does that to the requests of a simulated machine that has crashed."""
+
+    def request():
+        with tracing.use_span(object()):
+            yield
+
+    contextvars.copy_context().run(next, abandoned := request())
+    abandoned.close()
+    assert tracing.CURRENT_SPAN.get() is None

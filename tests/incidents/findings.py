@@ -362,6 +362,9 @@ def only_intact_copy_is_down(site):
     advice = site.advice("copies-silent")
     assert "trust" not in advice
     site.follow(commands_in(advice)[0])
+    site.wait_until_healthy()
+    # The old databases would make the receipts of later incidents incomplete.
+    site.sh(f"rm -r {site.database('a2')}/damaged-* {site.database('a3')}/damaged-*")
 
 
 def _corrupt(site, *nodes):

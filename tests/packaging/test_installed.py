@@ -80,7 +80,8 @@ def test_installing_from_source_includes_the_native_core_and_its_licence_notices
 def test_every_installed_module_can_be_imported(server):
     """No module may need a checkout's ``scripts`` or ``tests``."""
     # Only these modules need an extra.
-    s3_modules = [f"cluster.backup.storage.{name}" for name in ("s3", "s3_advice", "s3_leftovers")]
+    names = ("s3", "s3_advice", "s3_conditions", "s3_leftovers")
+    s3_modules = [f"cluster.backup.storage.{name}" for name in names]
     assert server.python("-c", IMPORT_ALL, *s3_modules) == "[]"
     server.pip("install", "--no-compile", "boto3")
     assert server.python("-c", IMPORT_ALL) == "[]"

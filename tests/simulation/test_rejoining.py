@@ -11,6 +11,7 @@ from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.operations.keys import KeyNotFound, object_quorums
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.response_types import FetchCaveat, FetchResponse, FetchResult
 from kvnode.services.repair.exchange import RepairSession
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.service import RunOutcome
@@ -172,11 +173,19 @@ async def test_founder_that_has_served_from_an_empty_disk_does_not_overrule_its_
     assert [record.create and record.create.content for record in held] == [b"for ever"] * 2
 
 
+@pytest.mark.parametrize(
+    "outcome",
+    [
+        RpcFailure("timeout", "no response in time", may_have_executed=True),
+        FetchResponse(FetchResult.UNKNOWN, None, FetchCaveat.BEHIND),
+    ],
+    ids=["lost", "without lease"],
+)
 @simulated(
     replace(settings_of(**UNREPAIRED), documents=DocumentSettings(reuse_deleted_keys=True)), seeds=3
 )
-async def test_rebuild_does_not_give_way_while_a_replica_fails_to_respond(cluster):
-    """Regression: a lost response counted as "no record", so a deleted document won."""
+async def test_rebuild_does_not_give_way_while_a_replica_fails_to_respond(cluster, outcome):
+    """Regression: such a response counted as "no record", so a deleted document won."""
     quorums, fetch = object_quorums(cluster.settings), RepairSession._fetch_from_replicas
     losses = []
 
@@ -184,7 +193,7 @@ async def test_rebuild_does_not_give_way_while_a_replica_fails_to_respond(cluste
         if len(losses) == 2:
             return fetch(self, document_id)
         losses.append(lost := cluster.loop.create_future())
-        lost.set_result(RpcFailure("timeout", "no response in time", may_have_executed=True))
+        lost.set_result(outcome)
         return {"a3": lost}
 
     await cluster.put("a1", KEY, "first", quorums)

@@ -7,6 +7,8 @@ from kvnode.coordinator.regions import CrossRegionReader
 from kvnode.errors import Unavailable
 from kvnode.replica import merging
 from kvnode.replica.outbox import Outbox
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.response_types import FetchCaveat, FetchResponse, FetchResult
 from kvnode.services.regions import catchup
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
@@ -186,6 +188,22 @@ def gone_region_rebuilt_from_a_minority(self, partition, sources):
 def one_peer_decides_a_key(self, document_id):
     """A rebuilt replica gives up a key's latest generation for a stale peer's earlier one."""
     return {}
+
+
+@instead(
+    RepairSession,
+    "_may_agree_later",
+    "not in",
+    first_failing(
+        partial(
+            rejoining.test_rebuild_does_not_give_way_while_a_replica_fails_to_respond,
+            outcome=FetchResponse(FetchResult.UNKNOWN, None, FetchCaveat.BEHIND),
+        )
+    ),
+)
+def replica_without_a_lease_has_no_say(self, peer, response):
+    """A rebuilt replica gives up a record that a peer has, and cannot report yet."""
+    return isinstance(response, RpcFailure) and self._is_up(peer)
 
 
 @instead(CatchUp, "_check_for_missed_writes", "'found' == 'deleted'", _BROKEN_LINK)

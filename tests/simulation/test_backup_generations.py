@@ -462,9 +462,11 @@ async def test_complete_backup_has_a_document_whose_delete_is_not_durable(
     created = await cluster.create("a1", "kept", write=3)
     for machine in cluster.alive():
         hang_disk(machine)
-    with pytest.raises(WriteTimeout):
-        await cluster.delete("a1", created.document_id, erase=True)
+    deleting = asyncio.ensure_future(cluster.delete("a1", created.document_id, erase=True))
+    await asyncio.sleep(0.05)
     assert (await backed_up(cluster, tmp_path)).new_layer.is_complete
+    with pytest.raises(WriteTimeout):
+        await deleting
     contents = [line.content for line in states(tmp_path).values()]
     assert "kept" in contents, "the backup lacks the document"
 
@@ -473,3 +475,23 @@ async def test_complete_backup_has_a_document_whose_delete_is_not_durable(
     await asyncio.sleep(1.0)
     await backed_up(cluster, tmp_path)
     assert "kept" not in [line.content for line in states(tmp_path).values()]
+
+
+@simulated(ending(partitions=1))
+async def test_backup_is_incomplete_while_a_delete_is_stalled_on_every_replica(cluster, tmp_path):
+    """Regression: after the purge, the next run called the document lost, and advised a restore."""
+    created = await cluster.create("a1", "deleted late", write=3)
+    await backed_up(cluster, tmp_path)
+    for machine in cluster.alive():
+        hang_disk(machine)
+    with pytest.raises(WriteTimeout):
+        await cluster.delete("a1", created.document_id, erase=True)
+    await asyncio.sleep(15.0)
+    is_complete = (await backed_up(cluster, tmp_path)).new_layer.is_complete
+    assert not is_complete, "the backup vouches for a deleted document"
+
+    for machine in cluster.alive():
+        heal_disk(machine)
+    await purged(cluster, created.document_id)
+    assert (await backed_up(cluster, tmp_path)).new_layer.is_complete
+    assert "deleted late" not in [line.content for line in states(tmp_path).values()]

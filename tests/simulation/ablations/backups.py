@@ -194,3 +194,16 @@ def _back_up_during_a_delete():
 @instead(RecordStore, "watch_keys", "lacks the document", _back_up_during_a_delete)
 def uncommitted_delete_hides_its_document(self, name, partitions):
     self.key_watches.start(name, partitions)
+
+
+def _back_up_during_a_stalled_delete():
+    tests = test_backup_generations
+    with TemporaryDirectory() as directory:
+        tests.test_backup_is_incomplete_while_a_delete_is_stalled_on_every_replica(
+            0, tmp_path=Path(directory)
+        )
+
+
+@instead(BackupReader, "_has_stalled_delete", "vouches for", _back_up_during_a_stalled_delete)
+def stalled_delete_ignored(*_):
+    return False

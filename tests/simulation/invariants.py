@@ -43,11 +43,13 @@ Violations are recorded, not raised: an exception would only disturb the process
 """
 
 from math import inf
+from operator import attrgetter
 
 import msgspec
 
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.endings import Cause, Ending
+from kvnode.model.generations import is_tombstone_of_expired
 from kvnode.model.record import (
     NEVER_EXPIRES_MS,
     Create,
@@ -472,7 +474,15 @@ class DiskWatch:
         owners = self._rings.owners_in_region(self._rings.region_of[NodeId(disk.name)], partition)
         missing = [owner for owner in owners if not self._has_all(owner, document_id, record)]
         missing = [owner for owner in missing if not self._may_lack(owner, document_id, record)]
+        missing = [owner for owner in missing if not self._will_derive(owner, document_id, record)]
         return f"{missing} lack it" if missing else ""
+
+    def _will_derive(self, owner, document_id, wanted):
+        """Whether an owner has the expired generation that its sweep turns into ``wanted``."""
+        held = readable(document_id, self._disks[owner].values.get(record_key(document_id)))
+        names = attrgetter("generation", "created_at_ms", "expires_at_ms")
+        is_same = held is not None and names(held) == names(wanted)
+        return self.exempt(document_id, own_erasure=is_same and is_tombstone_of_expired(wanted))
 
     def _logged(self, disk, value, changes):
         """Check that a write is in the outbox, with its record or in the same batch."""

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import encode
 from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.generations import tombstone_of_expired
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.lifecycle import PurgeState
@@ -222,6 +223,15 @@ def former_owner_hands_over_the_delete_before_its_erasures(disks, is_fault):
     disks.disks[disks.spare].values[keys.record_key(ID)] = encode(ID, DELETED)
     for record in (ERASED, deleted(VALUE, 4, erased=True), None):
         disks.store(record, disks.spare)
+
+
+@needs("own_erasure", or_breaks="I23")
+def former_owner_hands_over_the_generation_that_it_has_swept(disks, is_fault):
+    expired = value(4, generation=1, expires_at_ms=ms(5))
+    disks.store(VALUE if is_fault else expired)
+    swept = tombstone_of_expired(expired, 60_000, cluster_format=6)
+    disks.disks[disks.spare].values[keys.record_key(ID)] = encode(ID, swept)
+    disks.store(None, disks.spare)
 
 
 @needs("failed_write", or_breaks="I20")

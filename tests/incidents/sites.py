@@ -200,7 +200,8 @@ class LoopbackSite(Site):
         for name in ("ssh", "scp"):
             (root / "bin" / name).write_text(f'#!/bin/sh\necho {name} "$@" >> {root}/remote\n')
             (root / "bin" / name).chmod(0o755)
-        self._variables = os.environ | {"PATH": f"{root}/bin:{os.environ['PATH']}"}
+        path = f"{root}/bin:{os.environ['PATH']}"
+        self._variables = os.environ | {"PATH": path, "PYTHONFAULTHANDLER": "1"}
 
     @property
     def var(self):
@@ -256,6 +257,19 @@ class LoopbackSite(Site):
 
     def follower_pid(self):
         return self._processes["follower"].pid
+
+    def wait_for_backup(self):
+        try:
+            super().wait_for_backup()
+        except AssertionError as error:
+            if follower := self._processes.get("follower"):
+                error.add_note(f"the follower's exit code was {follower.poll()}")
+                # One that hangs prints where.
+                follower.send_signal(signal.SIGABRT)
+                follower.send_signal(signal.SIGCONT)
+                follower.wait(WITHIN_S)
+                error.add_note((self.root / "follower.log").read_text())
+            raise
 
     def mount_small_disk(self, directory, size_bytes):
         self._stack.enter_context(small_disk(self.path(directory), size_bytes))

@@ -131,6 +131,9 @@ class Raises(Changes):
             await self._wait_for(partial(self._begin, region, joining, [], {}))
         while (copies := cluster.rings.layouts[region].copies) < self._copies:
             await asyncio.sleep(chance.uniform(*_QUIET_S) * chance.choice([0.3, 1]))
+            if not {*joining} <= {*cluster.rings.layouts[region].ids}:
+                # The first member may have crashed before it stored the change and responded.
+                self._begin(region, joining, [], {})
             wanted = chance.choice([copies + 1, self._copies])
             first = cluster.nodes[cluster.rings.layouts[region].ids[0]]
             if first.process.running and first.documents is not None:

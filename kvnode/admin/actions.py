@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from kvnode.admin import erasure_routes, reports
 from kvnode.admin.access import access_routes
@@ -39,6 +39,8 @@ from kvnode.views.nodes import (
 from kvnode.views.recovery import CandidatesRequest, RecoveriesRequest
 from kvnode.views.routes import AdminRoute
 from kvnode.views.settings import SettingsChange
+
+_Argument = TypeVar("_Argument")
 
 
 def admin_routes(node: Node) -> Sequence[Route]:
@@ -129,18 +131,35 @@ def admin_routes(node: Node) -> Sequence[Route]:
         Route(routes.CONFIRM_CLOCK, node.clocks.accept_current_time),
         Route(routes.DRAIN, partial(drain_or_resume_node, node)),
         Route(routes.END_DRAIN, partial(drain_or_resume_node, node, back=True)),
-        Route(routes.LEAVE, changes.start_node_removal),
-        Route(routes.REPLACE, changes.rebuild_node),
+        Route(routes.LEAVE, partial(_start_durably, node, changes.start_node_removal)),
+        Route(routes.REPLACE, partial(_start_durably, node, changes.rebuild_node)),
         Route(routes.CONFIRM_WIPED, partial(confirm_wiped, node), None, True),
         Route(routes.STAGE_LAYOUT, changes.stage, StagedChanges),
         Route(routes.PLAN_LAYOUT, changes.preview_staged_change),
-        Route(routes.COMMIT_LAYOUT, changes.commit, LayoutCommitRequest),
+        Route(
+            routes.COMMIT_LAYOUT,
+            partial(_start_durably, node, changes.commit),
+            LayoutCommitRequest,
+        ),
         Route(routes.RAISE_COPIES, changes.raise_copies, CopiesRequest),
         Route(routes.REVERT_LAYOUT, changes.discard_staged_change),
         Route(routes.REGION_GONE, partial(declare_region_gone_or_back, node, gone=True)),
         Route(routes.REGION_BACK, partial(declare_region_gone_or_back, node, gone=False)),
         *access_routes(node),
     ]
+
+
+async def _start_durably(node: Node, start: Callable[[_Argument], Job], argument: _Argument) -> Job:
+    """Start a job that continues after a restart, and return it once a crash cannot undo that."""
+    _refuse_if_disk_is_full(node)
+    job = start(argument)
+    await node.replica.disk.wait_until_durable()
+    return job
+
+
+def _refuse_if_disk_is_full(node: Node) -> None:
+    if node.replica.disk.out_of_space:
+        raise AdminRequestRefused(f"the disk of {node.own_settings.id} is full: free space first")
 
 
 def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | None:
@@ -172,8 +191,7 @@ async def confirm_wiped(node: Node, name: str, operator: str) -> FormerDisksView
 
     Raises AdminRequestRefused if there is no such disk, or if this node's disk is full.
     """
-    if node.replica.disk.out_of_space:
-        raise AdminRequestRefused(f"the disk of {node.own_settings.id} is full: free space first")
+    _refuse_if_disk_is_full(node)
     disks = node.former_disks.confirm_wiped(name)
     await node.replica.disk.wait_until_durable()
     node.log.info("disk.wiped", of=name, by=operator)

@@ -3,20 +3,25 @@
 import asyncio
 import re
 from functools import partial
+from inspect import isawaitable
 
 import msgspec
 import pytest
 
 from kvnode.admin import health
+from kvnode.admin.actions import admin_routes
 from kvnode.admin.health import CheckSeverity, failed_check_messages, run_checks
 from kvnode.admin.listener import decode_body
 from kvnode.admin.reports import report_layout as layout_view
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.services.jobs import JobState
-from kvnode.views.layout import StagedChanges
+from kvnode.views import routes
+from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import DrainState
 from tests.simulation.cluster import REGION, settings_of
 from tests.simulation.run import simulated
+from tests.simulation.sickness import hang_disk, heal_disk
+from tests.simulation.support.nodes import on
 from tests.simulation.support.rebalancing import FOUR, changed, commit, layout_changes, spare, stage
 
 
@@ -24,6 +29,33 @@ def refused(do, reason):
     """Check that a call is rejected with this message."""
     with pytest.raises(AdminRequestRefused, match=re.escape(reason)):
         do()
+
+
+def _request(cluster, route, argument):
+    """Send a request to a1's admin route, and return the pending response."""
+
+    async def handle(node):
+        (found,) = (each for each in admin_routes(node) if each.declared is route)
+        response = found.handler(argument)
+        return await response if isawaitable(response) else response
+
+    return asyncio.ensure_future(on(cluster, "a1", handle))
+
+
+@pytest.mark.parametrize("route", ["COMMIT_LAYOUT", "LEAVE", "REPLACE"])
+@simulated(settings_of(4))
+async def test_job_is_acknowledged_only_once_its_start_is_durable(cluster, route):
+    """Regression: a crash just after the response lost the change."""
+    if route == "COMMIT_LAYOUT":
+        stage(cluster, weights={"a2": 2})
+    argument = {"COMMIT_LAYOUT": LayoutCommitRequest(1), "LEAVE": "a4", "REPLACE": "a1"}[route]
+    hang_disk(cluster.nodes["a1"])
+    response = _request(cluster, getattr(routes, route), argument)
+    await asyncio.sleep(0.5)
+    assert not response.done()
+    heal_disk(cluster.nodes["a1"])
+    job = await response
+    await cluster.until(lambda: job.state is JobState.DONE, 300.0, "the job has not ended")
 
 
 @simulated(FOUR)

@@ -321,10 +321,19 @@ class ReceiptWatch:
 
     def _knew(self, issued, create):
         """Whether the node that coordinated a create had an order by then."""
-        nodes = self._cluster.nodes
-        region = self._cluster.machines[create.via].region
-        names = [create.via] if create.via in nodes else self._cluster.region(region)
+        names = [create.via] if create.via in self._cluster.nodes else self._members_for(create)
         return all(issued.stored_s.get(name, inf) < create.invoked_s for name in names)
+
+    def _members_for(self, create):
+        """Return the nodes to which a document service can have sent a create."""
+        cluster = self._cluster
+        region = cluster.machines[create.via].region
+        # The members at that time may have left since.
+        ids = [node.id for node in cluster.settings.region_nodes(region) if not node.joins]
+        for at_s, layout in cluster.watch.layouts:
+            if layout.region == region and at_s < create.invoked_s:
+                ids = layout.ids
+        return {*ids, *cluster.region(region)}
 
     def _origins(self, create):
         """Return the requests that have sent a document's content."""

@@ -135,6 +135,8 @@ def test_upgrade_from_0_8_never_waits_and_closes_no_cluster_that_was_behind(tmp_
         cluster.roll(waiting, *cluster.nodes)
         with following(cluster, target):
             cluster.restart_all(waiting)
+            # The nodes have not waited for the follower, so they may not have heard from it yet.
+            wait_until(lambda: cluster.view("a1", "backup/follower").get("is_ahead"))
             assert "backup-ahead" in cluster.stele("doctor", "-o", "json", exit_code=1).stdout
             cluster.stele("restore", str(target))
             wait_for_update(cluster)

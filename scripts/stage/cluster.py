@@ -38,8 +38,10 @@ NODES_MAX: Final = 20
 _BLOCK_PORTS: Final = 10
 #: The setting that frees a key as soon as its value is deleted or taken.
 REUSE_CONFIG: Final = "[documents]\nreuse_deleted_keys = true\n"
+#: The distances from a block to its HTTP, RPC, operations and default Redis ports.
+_LISTENER_OFFSETS: Final = (100, 1100, 2100, 3100)
 _PORT_BASES: Final = [
-    base + 10 * block for base in range(20_000, 29_001, 3_000) for block in range(80)
+    base + 10 * block for base in range(20_000, 28_001, 4_000) for block in range(80)
 ]
 _EDGE_BASES: Final = range(19_000, 19_900, 20)
 #: Offsets within a load balancer's block: the claim port, the admin port, and the first port of a
@@ -455,8 +457,8 @@ def claim_ports(regions: int, nodes: int = _BLOCK_PORTS) -> tuple[int, list[sock
 
     def required_ports(base: int) -> Iterable[int]:
         for block in blocks(base):
-            for first in (block + 100, block + 1100, block + 2100):
-                yield from range(first + 1, first + 1 + _BLOCK_PORTS)
+            for offset in _LISTENER_OFFSETS:
+                yield from range(block + offset + 1, block + offset + 1 + _BLOCK_PORTS)
 
     return _claim(_PORT_BASES, blocks, required_ports)
 

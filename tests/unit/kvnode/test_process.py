@@ -1,6 +1,7 @@
 """Signals and logging: every exit is logged, and no log line is lost unnecessarily."""
 
 import asyncio
+import errno
 import json
 import os
 import re
@@ -198,6 +199,12 @@ def test_node_that_restarts_itself_is_safe_from_log_rotation_signals(monkeypatch
         (CannotStart("no database"), "node.refused", "no database"),
         (KeyError("b1"), "node.refused", "'b1'"),
         (OSError("port 1 is taken"), "node.refused", "cannot listen: port 1 is taken"),
+        (
+            OSError(errno.EADDRINUSE, "port 1 is taken"),
+            "node.refused",
+            "cannot listen: [Errno 98] port 1 is taken; stop the process that `ss -ltnp` shows on "
+            "that port",
+        ),
         (
             ExceptionGroup("", [ExceptionGroup("", [CannotStart("the disk is gone")])]),
             "node.failed",

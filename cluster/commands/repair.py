@@ -19,9 +19,9 @@ from cluster.commands.options import (
     WaitOption,
 )
 from cluster.commands.status import print_start_or_stop_result
-from cluster.directory import FIRST_NODE, has_database
+from cluster.directory import FIRST_NODE, ClusterDirectory, has_database
 from cluster.errors import CommandError, translate_keyboard_interrupt
-from cluster.local import launch, processes
+from cluster.local import launch, processes, served
 from cluster.local.restoring import set_database_aside
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
 from cluster.local.survey import explain_stuck_startup
@@ -117,6 +117,37 @@ def _restore_served_node(call: Invocation) -> None:
             call.report(f"moved the old files of {FIRST_NODE} to {aside}; delete them later")
     call.report(f"{FIRST_NODE} is restored from {var.served_backup} when it starts")
     _start_served_node(call)
+
+
+def _recover_first_host(call: Invocation, directories: Sequence[str]) -> None:
+    """Recover the only database that is within reach of a first host."""
+    var, node = call.var, call.cluster.node_named(FIRST_NODE)
+    with translate_keyboard_interrupt(f"run `stele start {FIRST_NODE}` to start the node"):
+        served.stop_service(var, call.console)
+        with var.lock_cluster_files():
+            launch.stop_processes(var, [FIRST_NODE], call.console)
+            initialise_nodes(var, [node], var.node_file(FIRST_NODE), "--take-back")
+    _report_recovery(call, FIRST_NODE, directories)
+    if var.service:
+        served.start_service(var, var.service, call.console)
+    else:
+        call.report(f"start it with `stele start {FIRST_NODE}`")
+    call.report("its peers then rebuild it; if they cannot, `stele doctor` names the next step")
+    print_start_or_stop_result(call, is_unfinished=var.service is None)
+
+
+def _report_recovery(call: Invocation, node: str, directories: Sequence[str]) -> None:
+    call.report(f"{node} has recovered its data; you can delete {', '.join(directories)} later")
+
+
+def _advise_on_remote_databases(var: ClusterDirectory) -> str:
+    if var.helm_release:
+        return ADVICE_FOR_DATABASE_OF_POD
+    whose = "another node's" if var.has_grown else "a node's"
+    return (
+        f"To recover {whose} database, {advice_to_take_back('NODE', '/var/lib/stele/NODE')}. Then "
+        "run `stele trust` if `stele doctor` suggests it"
+    )
 
 
 def _start_served_node(call: Invocation) -> None:
@@ -297,23 +328,16 @@ def recover_databases(call: Invocation) -> None:
     The old records are merged with the data stored since then, and nothing is deleted.
     """
     var, console, settings = call.var, call.console, call.cluster.file
-    advice = advice_to_take_back("NODE", "/var/lib/stele/NODE")
-    if var.has_grown:
-        paths = var.node_directory(FIRST_NODE).absolute(), var.node_file(FIRST_NODE).absolute()
-        advice += f". For {FIRST_NODE}, {advice_to_take_back(FIRST_NODE, *map(str, paths))}"
-    for_database = (
-        ADVICE_FOR_DATABASE_OF_POD
-        if var.helm_release
-        else f"To recover a node's database, {advice}. Then run `stele trust` if `stele doctor` "
-        "suggests it"
-    )
-    var.require_local_cluster(f"To recover a document, pass its id or --key. {for_database}.")
+    own = [node.id for node in settings.node if not var.is_remote]
+    own += [FIRST_NODE] * var.has_grown
     recoverable = {
-        node.id: directories
-        for node in settings.node
-        if (directories := processes.recoverable_damaged_databases(var, node.id))
+        name: directories
+        for name in own
+        if (directories := processes.recoverable_damaged_databases(var, name))
     }
     if not recoverable:
+        for_database = _advise_on_remote_databases(var)
+        var.require_local_cluster(f"To recover a document, pass its id or --key. {for_database}.")
         raise CommandError(
             f"no node of {var.root} has a recoverable database. To recover a document, pass its "
             "id or --key; to check the cluster, run `stele doctor`."
@@ -323,15 +347,16 @@ def recover_databases(call: Invocation) -> None:
             "stopping the node would end this container, and this command with it. Stop the "
             "container, and run this command in another one that has its volume."
         )
+    if var.has_grown:
+        _recover_first_host(call, recoverable[FIRST_NODE])
+        return
     if var.service or any(processes.find(var, name) for name in recoverable):
         stop_for_restart(call, list(recoverable))
     with translate_keyboard_interrupt(), var.lock_local_cluster():
         for node in directory.nodes_by_name(var, list(recoverable)):
             initialise_nodes(var, [node], var.cluster_file, "--take-back")
         for name, directories in recoverable.items():
-            call.report(
-                f"{name} has recovered its data; you can delete {', '.join(directories)} later"
-            )
+            _report_recovery(call, name, directories)
     if var.service or var.served_backup:
         _start_served_node(call)
         return

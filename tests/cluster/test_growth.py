@@ -208,6 +208,37 @@ def test_a_peer_that_has_missed_a_renewal_gets_it_later(grown):
     assert "no certificate is due" in grown.stele("renew", "--if-due")
 
 
+def test_recover_works_where_the_doctor_suggests_it(grown):
+    """A copy whose key files are newer than its tables is set aside, but can still be read."""
+    data, torn = grown.var.node_directory("a1"), grown.root / "torn"
+    assert "run on other hosts" in grown.stele("recover", exit_code=2)
+    grown.stele("put", "-c", "all", "--key", "gone", "--subject", "bob", content=b"text")
+    assert grown.stop() == 0
+    shutil.copytree(data, torn)
+    grown.spawn(*SERVE)
+    grown.wait_until_healthy()
+    grown.stele("put", "-c", "all", "--key", "later", content=b"text")
+    # The disk that a2 has lost keeps the receipt incomplete.
+    assert "3 of 3 nodes confirmed" in typed(["erase", "--subject", "bob"], grown.root)[1]
+    assert grown.stop() == 0
+    for file in data.glob("KEYS.*"):
+        shutil.copy(file, torn)
+    shutil.rmtree(data)
+    torn.rename(data)
+    grown.spawn(*SERVE)
+    wait_until(lambda: "[recoverable]" in typed(["doctor"], grown.root)[1], WITHIN_S)
+
+    printed = grown.stele("recover", exit_code=1)
+    assert "a1 has recovered its data" in printed
+    assert "stele serve" in printed.partition("start it with")[2]
+    assert grown.process.wait(WITHIN_S) == 0
+    shutil.rmtree(next(data.glob("damaged-*")))
+    grown.spawn(*SERVE)
+    wait_until(lambda: typed(["get", "-c", "all", "--key", "later"], grown.root)[0] == 0, WITHIN_S)
+    grown.stele("get", "-c", "all", "--key", "gone", exit_code=1)
+    require_all_documents(grown)
+
+
 def test_the_saved_files_bring_a_lost_first_host_back(grown, monkeypatch):
     def prepare(*options, exit_code):
         words = "serve", *SERVE, "--prepare-only", "--advertise", NEW_HOST, *options

@@ -243,7 +243,7 @@ def stopping(idle, monkeypatch):
         os.kill(os.getpid(), signal.SIGINT)
         return "a1"
 
-    monkeypatch.setattr(launch, "_stop_processes", stop)
+    monkeypatch.setattr(launch, "stop_processes", stop)
     return idle
 
 

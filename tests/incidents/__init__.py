@@ -5,6 +5,7 @@
     findings.py       an incident for each critical finding
     refusals.py       an incident for each refusal of a start or a restore
     routine.py        the commands that must print no warning
+    unprovoked.py     the findings that have no incident in some way of running, and why
     table.py          registers an incident with the ways in which it runs
 
 Commands run in a shell, and only placeholders such as BACKUP are filled in. Where the advice is

@@ -24,11 +24,6 @@ from tests.support.layered_backups import flip_bit
 ESCALATING = {
     *("certificate", "clock", "edge-skips", "links", "links-of", "recoverable", "rotation-lagging"),
 }
-#: Why no incident provokes a finding.
-NOT_PROVOKED = {
-    "edge-skips": "it needs a firewall that blocks a local Envoy, but not the doctor beside it",
-    "removals": "only a bug in Stele causes it",
-}
 
 
 @incident("down", "up serve hosts service grown", quick="serve")
@@ -49,16 +44,21 @@ def lost_majority(site):
         site.follow(commands_in(advice)[0])
 
 
-@incident("taken", "up")
+@incident("taken", "up insecure-serve")
 def other_cluster_on_the_port(site):
     site.stop("a1")
-    site.sh(f"stele up --cluster other --nodes=1 --regions=1 --port-base={site.port_base}")
-    assert "stop the other cluster" in site.advice("taken")
+    if site.is_served:
+        site.sh(f"stele serve other --port={site.port_base + 101}")
+        # Without a node of its own that responds, the doctor prints an error instead of findings.
+        assert "give one of the clusters different ports" in site.stele("doctor", exit_code=None)
+    else:
+        site.sh(f"stele up --cluster other --nodes=1 --regions=1 --port-base={site.port_base}")
+        assert "stop the other cluster" in site.advice("taken")
     site.sh("stele clean --cluster other")
     site.follow_advice("down")
 
 
-@incident("hangs", "up serve service")
+@incident("hangs", "up serve service grown")
 def paused_node(site):
     site.sh(f"kill -STOP {(pid := site.pid('a1'))}")
     site.follow_advice("hangs")
@@ -184,7 +184,7 @@ def expired_operator_certificate(site):
     site.follow_advice("barred")
 
 
-@incident("barred", "secure-up hosts")
+@incident("barred", "secure-up serve hosts")
 def expired_node_certificate(site):
     _expire(site, site.node_file("a1") if site.var.is_remote else site.var.node_file("a1"))
     site.follow_advice("barred")
@@ -227,16 +227,17 @@ def expired_token(site):
     site.sh(f"rm {file}")
 
 
-@incident("rotation", "service")
+@incident("rotation", "secure-up serve hosts service")
 def rotation_with_a_token_in_use(site):
     file = _token_file(site, "web")
     site.stele("token", "new", "web", "--tenant=shop", f"--file={file}")
     assert _read_with_token(site, file) == "404"
     site.stele("rotate", "start")
     printed = site.stele("rotate", "finish", exit_code=1)
-    (renew,) = (line for line in printed.splitlines() if line.startswith("  stele token"))
-    assert "token renew" in renew
-    site.follow(renew)
+    (replace,) = re.findall(r"(?m)^  (stele .*token .*)", printed)
+    # Only an installed host knows which file has the token.
+    assert ("token renew" in replace) == site.has_service
+    site.follow(replace if site.has_service else f"{replace} > {file}")
     assert _read_with_token(site, file) == "404"
     site.wait(lambda: site.try_stele("rotate", "finish")[0])
     assert _read_with_token(site, file) == "404"
@@ -256,22 +257,31 @@ def node_that_misses_a_rotation(site):
     site.follow_advice("rotation-missed")
 
 
-@incident("clock-back", "shifted-clock")
+def _restart_with_a_clock_to_shift(site, node=""):
+    """Without a node, all processes but the test's share that clock."""
+    site.prepare_clock(node)
+    if isinstance(site, Up):
+        # The supervisor passes its own environment to the nodes.
+        site.sh("stele down --cluster data; stele up --cluster data")
+    else:
+        nodes = [node] if node else site.nodes
+        site.stop(*nodes)
+        site.start(*nodes)
+    if not site.is_served:
+        site.start_follower()
+    site.wait_until_healthy()
+
+
+@incident("clock-back", "up serve hosts", is_harmless=False)
 def clock_that_was_set_back(site):
+    _restart_with_a_clock_to_shift(site)
     site.shift_clock(-60)
     site.follow_advice("clock-back")
 
 
 @incident("clock", "up hosts grown", is_harmless=False)
 def one_clock_that_is_ahead(site):
-    site.prepare_clock("a3")
-    if isinstance(site, Up):
-        # The supervisor passes its own environment to the nodes.
-        site.sh("stele down --cluster data; stele up --cluster data")
-    else:
-        site.stop("a3")
-        site.start("a3")
-    site.wait_until_healthy()
+    _restart_with_a_clock_to_shift(site, "a3")
     site.shift_clock(60)
     assert "correct the clock" in site.advice("clock")
     site.shift_clock(0)
@@ -295,7 +305,7 @@ def full_disk(site):
     assert site.pid("a1") == pid
 
 
-@incident("removed", "up serve service")
+@incident("removed", "up serve service grown")
 def files_replaced_under_a_running_node(site):
     data = site.data("a1")
     site.sh(f"cp -a {data} {data}.copy; rm -r {data}; mv {data}.copy {data}")
@@ -339,7 +349,7 @@ def lost_disks(site):
     site.start_follower()
 
 
-@incident("recoverable", "serve service")
+@incident("recoverable", "up serve service grown")
 def copy_of_a_running_node(site):
     """Its key files are newer than its tables. The start sets it aside, and restores the backup."""
     data = site.data("a1")
@@ -379,6 +389,16 @@ def all_copies_corrupt(site):
     _corrupt(site, *site.nodes)
     site.start(*site.nodes)
     site.follow_advice("(?:copies-doubted|backup-closed)")
+
+
+@incident("copies-doubted", "serve", is_harmless=False)
+def only_copy_corrupt(site):
+    """With its backup, the start would restore the node."""
+    site.stop("a1")
+    _corrupt(site, "a1")
+    site.sh(f"stele serve {site.directory}")
+    site.follow_advice("copies-doubted")
+    site.start("a1")
 
 
 def _corrupt_record(site, node, document_id, *, is_orphan=False):
@@ -454,6 +474,15 @@ def quarantined_records(site):
     _wait_until_repaired(site, restored)
 
 
+@incident("backup-ahead", "serve", is_harmless=False)
+def rolled_back_host_served_as_is(site):
+    site.snapshot()
+    site.roll_back()
+    site.sh(f"{site.serve_command} --as-is")
+    site.follow_advice("backup-ahead")
+    _accept_copied_files(site)
+
+
 @incident("backup-closed backup-ahead", "up hosts", is_harmless=False)
 def all_disks_rolled_back(site):
     site.snapshot()
@@ -481,7 +510,7 @@ def corrupt_backup(site):
     site.stele("backup", "verify", site.backup)
 
 
-@incident("region-silent region-lost", "two-regions")
+@incident("region-silent region-lost", "two-regions distant-hosts")
 def paused_region(site):
     """An outage of seconds gets no irreversible advice."""
     site.sh(f"kill -STOP {(pid := site.pid('b1'))}")
@@ -491,13 +520,13 @@ def paused_region(site):
     site.sh(f"kill -CONT {pid}")
 
 
-@incident("regions-gone", "two-regions", is_harmless=False)
+@incident("regions-gone", "two-regions distant-hosts", is_harmless=False)
 def regions_that_declared_each_other_gone(site):
     site.stop("b1")
     site.stele("region", "gone", "b", "--yes", exit_code=None)
     site.stop("a1")
     site.start("b1")
-    site.stele("region", "gone", "a", "--yes", exit_code=None)
+    site.wait(lambda: "notified: b1" not in site.try_stele("region", "gone", "a", "--yes")[1])
     site.start("a1")
     back = commands_in(site.advice("regions-gone"))[0]
     for region in "ab":

@@ -3,6 +3,7 @@
 A name in capitals is a ``Reason`` of ``cluster.backup.restore.decision``.
 """
 
+import os
 import socket
 
 from tests.incidents.sites import commands_in
@@ -196,7 +197,17 @@ def restore_with_the_wrong_key(site):
     site.stele("restore", site.backup, "--backup-key", f"{site.directory}/recovery.key")
 
 
-@incident("restore-identity restore-damaged", "up", is_harmless=False)
+@incident("restore-damaged", "up serve hosts")
+def restore_from_a_damaged_copy(site):
+    pid = site.follower_pid()
+    site.sh(f"kill -STOP {pid}; cp -a {site.backup} copy; kill -CONT {pid}")
+    files = (file for file in site.path("copy").glob("*/*") if "index" not in file.name)
+    flip_bit(max(files, key=lambda file: file.stat().st_size), 800)
+    assert "Use another copy of the backup" in site.stele("restore", "copy", exit_code=2)
+    site.stele("restore", site.backup)
+
+
+@incident("restore-identity", "up", is_harmless=False)
 def restore_into_another_cluster(site):
     site.end("follower")
     site.stele("down")
@@ -206,8 +217,41 @@ def restore_into_another_cluster(site):
     site.sh("stele clean --cluster other")
     site.follow(f"{commands_in(refusal)[0]} {shape}", NEW="new", OLD=site.directory)
     site.directory = "new"
-    site.sh(f"cp -a {site.backup} copy")
-    flip_bit(max(site.path("copy").glob("*/*.jsonl*"), key=lambda file: file.stat().st_size), 80)
-    assert "Use another copy of the backup" in site.stele("restore", "copy", exit_code=2)
     site.stele("restore", site.backup)
     site.start_follower()
+
+
+@incident("restore-identity", "hosts", is_harmless=False)
+def restore_onto_hosts_of_another_cluster(site):
+    site.end("follower")
+    site.create("other")
+    site.deploy("other")
+    refusal = site.stele("restore", site.backup, "--backup-key=data/recovery.key", exit_code=2)
+    site.follow(" ".join((commands_in(refusal)[0], *site.shape)), NEW="new", OLD="data")
+    site.deploy("new")
+    site.stele("restore", site.backup)
+    site.start_follower()
+
+
+@incident("restore-identity", "serve", is_harmless=False)
+def restore_into_the_directory_of_another_cluster(site):
+    site.stop("a1")
+    options = f"--port={site.port_base + 101} --config=config.toml"
+    site.sh(f"stele serve other --prepare-only {options}")
+    options += " --backup-key data/recovery.key"
+    site.directory = "other"
+    assert "Restore into an empty directory" in site.sh(f"{site.serve_command} {options}", 2)
+    site.directory = "new"
+    site.sh(f"{site.serve_command} {options}")
+
+
+@incident("running port-in-use", "hosts")
+def second_start_on_a_host(site):
+    again = f"stele run {site.node_file('a1')} --directory {site.data('a1')}"
+    assert "stop it first" in site.sh(again, 1)
+    site.stop("a1")
+    node = site.var.settings().node[0]
+    with socket.create_server((node.host, node.http_port)):
+        (show,) = commands_in(site.sh(again, 1))
+        assert f"pid={os.getpid()}," in site.follow(show)
+    site.start("a1")

@@ -330,16 +330,6 @@ class TwoRegions(Up):
     nodes = ("a1", "b1")
 
 
-class ShiftedClock(Up):
-    """All processes but the test's share a clock that can be set."""
-
-    nodes = ("a1",)
-
-    def open(self):
-        self.prepare_clock()
-        super().open()
-
-
 class Balanced(Up):
     """Envoy runs in front of the node."""
 
@@ -356,8 +346,8 @@ class Serve(LoopbackSite):
     is_served = True
 
     def open(self):
-        first = f"--secure --no-token --port={self.port_base + 101} --config=config.toml"
-        self.sh(f"{self.serve_command} {first}")
+        first = f"--port={self.port_base + 101} --config=config.toml"
+        self.sh(f"{self.serve_command} {first}" + " --secure --no-token" * self.is_secure)
 
     @property
     def serve_command(self):
@@ -390,6 +380,10 @@ class Serve(LoopbackSite):
         return Site.follower_pid(self)
 
 
+class InsecureServe(Serve):
+    is_secure = False
+
+
 class Hosts(LoopbackSite):
     """Three hosts that run ``stele run``, and a follower on the operator's machine."""
 
@@ -401,12 +395,24 @@ class Hosts(LoopbackSite):
         self.start_follower()
 
     def create(self, name):
-        places = [f"--node={node}={self.address(node)}" for node in self.nodes]
-        options = f"--port-base={self.port_base + 101}", "--config=config.toml"
-        self.stele("cluster", "new", name, *places, *options)
+        self.stele("cluster", "new", name, *self.shape)
+
+    @property
+    def shape(self):
+        """The options of ``stele cluster new``."""
+        places = [f"--node={node}={self.address(node)},region={node[0]}" for node in self.nodes]
+        return *places, f"--port-base={self.port_base + 101}", "--config=config.toml"
+
+    def deploy(self, directory):
+        """Replace the running cluster with the one that was created in ``directory``."""
+        self.stop(*self.nodes)
+        self.sh("rm -r disks etc")
+        self.directory = directory
+        self.start(*self.nodes)
+        self.wait(lambda: self.try_stele("status")[0])
 
     def address(self, node):
-        return f"127.0.1.{node[1:]}"
+        return f"127.0.1.{self.nodes.index(node) + 1}"
 
     def data(self, node):
         return f"disks/{node}"
@@ -434,7 +440,7 @@ class Hosts(LoopbackSite):
             self.spawn(node, "run", str(self.node_file(node)), "--directory", self.data(node))
 
     def _run_remotely(self, line):
-        node = "a" + re.search(r"root@127\.0\.1\.(\d)", line)[1]
+        node = self.nodes[int(re.search(r"root@127\.0\.1\.(\d)", line)[1]) - 1]
         if copy := re.fullmatch(r"scp (\S+) \S+:/etc/stele/node\.stele", line):
             shutil.copy(self.root / copy[1], self.node_file(node))
         elif verb := re.fullmatch(r"ssh \S+ systemctl (start|restart) stele", line):
@@ -445,12 +451,17 @@ class Hosts(LoopbackSite):
             assert re.fullmatch(r"ssh \S+ journalctl -u stele .*", line), line
 
 
+class DistantHosts(Hosts):
+    nodes = ("a1", "b1")
+
+
 SITES = {
     "up": Up,
     "secure-up": SecureUp,
     "two-regions": TwoRegions,
-    "shifted-clock": ShiftedClock,
     "balanced": Balanced,
     "serve": Serve,
+    "insecure-serve": InsecureServe,
     "hosts": Hosts,
+    "distant-hosts": DistantHosts,
 }

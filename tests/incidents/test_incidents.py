@@ -1,6 +1,7 @@
 """Plays each incident in each of its ways of running, and checks that none is missing."""
 
 import os
+from itertools import product
 
 import pytest
 
@@ -11,15 +12,32 @@ from tests.incidents import findings, refusals, routine  # noqa: F401 (it regist
 from tests.incidents.sites import SITES
 from tests.incidents.systemd_sites import CACHE_VARIABLE, SYSTEMD_SITES
 from tests.incidents.table import INCIDENTS
+from tests.incidents.unprovoked import CANNOT_OCCUR, NOT_PROVOKED
 
 COVERED = {name for incident in INCIDENTS for name in incident.covers}
 
 
-def test_each_critical_finding_has_an_incident_or_a_reason():
+def _way_of_running(site):
+    if "serv" in site:
+        return "serve"
+    return "hosts" if site.endswith(("hosts", "grown")) else "up"
+
+
+def test_each_critical_finding_has_an_incident_or_a_reason_in_each_way_of_running():
     critical = findings.ESCALATING | {
         code for code, entry in FINDING_TYPES_BY_CODE.items() if entry.severity is Severity.CRITICAL
     }
-    assert critical - COVERED == findings.NOT_PROVOKED.keys()
+    played = {
+        pair
+        for incident in INCIDENTS
+        for pair in product(incident.covers, map(_way_of_running, incident.ways))
+    }
+    explained = {
+        pair
+        for codes, ways, _ in (*CANNOT_OCCUR, *NOT_PROVOKED)
+        for pair in product(codes.split(), ways.split())
+    }
+    assert {*product(critical, ("up", "serve", "hosts"))} - played == explained
 
 
 def test_each_refusal_of_a_start_has_an_incident():

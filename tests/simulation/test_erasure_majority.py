@@ -49,6 +49,27 @@ async def test_cut_off_node_rejects_an_erasure_and_stores_nothing(cluster, after
     assert all(is_erased_on(cluster, name, document_id) for name in ("a2", "a3"))
 
 
+@simulated(seeds=3)
+async def test_busy_nodes_are_not_reported_as_pending(cluster):
+    """With other writes in flight, a node finishes its search one commit before its drop."""
+
+    async def write(via):
+        for number in range(100):
+            await create(cluster, via, f"{via}-{number}")
+
+    async def erase_after(delay_s, subject):
+        await asyncio.sleep(delay_s)
+        return await as_application(cluster, "a1", "erase_subject", "", subject)
+
+    subjects = [f"user{number}" for number in range(40)]
+    for subject in subjects:
+        await create(cluster, "a2", subject, subject, quorum=3)
+    writing = asyncio.gather(*map(write, cluster.nodes))
+    erasures = await asyncio.gather(*(erase_after(n / 250, s) for n, s in enumerate(subjects)))
+    await writing
+    assert {erasure.dropped_node_count for erasure in erasures} == {3}
+
+
 @simulated()
 async def test_document_service_moves_on_from_a_cut_off_node(cluster):
     await create(cluster, "a2", "session", "ann", quorum=3)

@@ -275,6 +275,8 @@ def _restart_with_a_clock_to_shift(site, node=""):
 @incident("clock-back", "up serve hosts", is_harmless=False)
 def clock_that_was_set_back(site):
     _restart_with_a_clock_to_shift(site)
+    # Until downtime is confirmed, it counts as a jump forward, which this step would only undo.
+    site.stele("clocks", "--confirm")
     site.shift_clock(-60)
     site.follow_advice("clock-back")
 

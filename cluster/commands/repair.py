@@ -143,10 +143,14 @@ def _report_recovery(call: Invocation, node: str, directories: Sequence[str]) ->
 def _advise_on_remote_databases(var: ClusterDirectory) -> str:
     if var.helm_release:
         return ADVICE_FOR_DATABASE_OF_POD
-    whose = "another node's" if var.has_grown else "a node's"
+    advice = advice_to_take_back("NODE", "/var/lib/stele/NODE")
+    if var.has_grown:
+        # This host's old database may be recoverable although its inspection has failed.
+        paths = var.node_directory(FIRST_NODE).absolute(), var.node_file(FIRST_NODE).absolute()
+        advice += f". For {FIRST_NODE}, {advice_to_take_back(FIRST_NODE, *map(str, paths))}"
     return (
-        f"To recover {whose} database, {advice_to_take_back('NODE', '/var/lib/stele/NODE')}. Then "
-        "run `stele trust` if `stele doctor` suggests it"
+        f"To recover a node's database, {advice}. Then run `stele trust` if `stele doctor` "
+        "suggests it"
     )
 
 
@@ -328,8 +332,10 @@ def recover_databases(call: Invocation) -> None:
     The old records are merged with the data stored since then, and nothing is deleted.
     """
     var, console, settings = call.var, call.console, call.cluster.file
-    own = [node.id for node in settings.node if not var.is_remote]
-    own += [FIRST_NODE] * var.has_grown
+    if var.is_remote:
+        own = [FIRST_NODE] if var.has_grown else []
+    else:
+        own = [node.id for node in settings.node]
     recoverable = {
         name: directories
         for name in own

@@ -316,11 +316,11 @@ class RemoteCommandRewriter:
         }[verb]
 
 
-def advice_to_take_back(node: str, directory: str) -> str:
+def advice_to_take_back(node: str, directory: str, file: str = DEFAULT_NODE_FILE_PATH) -> str:
     """Return how to merge a node's old database into its current one, on the node's host."""
     return (
         "stop the node, run `runuser -u stele -- /opt/stele/bin/python -m kvnode.storage "
-        f"--take-back --cluster-file {DEFAULT_NODE_FILE_PATH} --node {node} --directory "
+        f"--take-back --cluster-file {shlex.quote(file)} --node {node} --directory "
         f"{shlex.quote(directory)}` on its host, and start it"
     )
 

@@ -211,7 +211,9 @@ def test_a_peer_that_has_missed_a_renewal_gets_it_later(grown):
 def test_recover_works_where_the_doctor_suggests_it(grown):
     """A copy whose key files are newer than its tables is set aside, but can still be read."""
     data, torn = grown.var.node_directory("a1"), grown.root / "torn"
-    assert "run on other hosts" in grown.stele("recover", exit_code=2)
+    refusal = grown.stele("recover", exit_code=2)
+    assert "run on other hosts" in refusal
+    assert f"--node a1 --directory {data}" in refusal
     grown.stele("put", "-c", "all", "--key", "gone", "--subject", "bob", content=b"text")
     assert grown.stop() == 0
     shutil.copytree(data, torn)

@@ -114,10 +114,13 @@ class Atlas:
         rebuilt_s = self._rebuilt_s.get((machine, purge_state_key(partition)), 0.0)
         return machine in self._absent_s and max(self._absent_s[machine], rebuilt_s) >= start_s
 
-    def go_away(self, machines):
-        """Record that the others begin to purge without a region."""
-        self._together |= dict.fromkeys(machines, machines)
-        for machine in machines:
+    def go_away(self, members, machines):
+        """Record that the others begin to purge without a region.
+
+        ``machines`` also has those that may join it later. Their copies are as lost as the rest.
+        """
+        self._together |= dict.fromkeys(members, machines)
+        for machine in members:
             self.goes_away(machine)
 
     def goes_away(self, machine):
@@ -213,7 +216,8 @@ class Spoken:
             self._latest[region] = word
             self._risen.setdefault(region, []).append((self._true_s(), word))
             if is_region_declared_gone(word):
-                self._atlas.go_away(self._rings.nodes_of(region))
+                machines = [name for name, own in self._region_of.items() if own == region]
+                self._atlas.go_away(self._rings.nodes_of(region), machines)
         node = NodeId(machine)
         before = _word(self._disks[machine].values, region)
         if before >= word:

@@ -110,7 +110,9 @@ class BackupHost:
         is_complete = isinstance(outcome, Update) and outcome.is_complete
         if is_complete:
             self.completed_s = self._cluster.now_s()
-        if is_complete and not (self.follower.has_clean_up_work or self._has_failed_clean_up):
+        has_merged = not (self.follower.has_clean_up_work or self._has_failed_clean_up)
+        # A host that was given a new backup merges no layers of the one that it left.
+        if is_complete and has_merged and self._target is self._watch.target:
             self._watch.judge_layers()
         self._watch.judge_followed_times(self._cluster)
 

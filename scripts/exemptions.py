@@ -45,6 +45,12 @@ EXEMPTIONS: Final = {
         "reference/consistency.md",
         "A link that delivers nothing for 0.6 s counts as cut",
     ),
+    "congested_link": Exemption(
+        "a read returns a deleted document after the delete has waited 0.6 s for a saturated link",
+        "reference/consistency.md",
+        "So does a link that is too congested to deliver a delete within 60 % of its remaining "
+        "time.",
+    ),
     "weak_write": Exemption(
         "a value loses to a later generation of its key while no majority has it",
         "reference/consistency.md",

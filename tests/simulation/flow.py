@@ -43,6 +43,8 @@ class Sent(msgspec.Struct):
     sound: bool = True
     #: Whether it was sent on a lossy link.
     may_be_lost: bool = False
+    #: Whether it filled the window, so that later bytes had to wait in the sender's buffer.
+    fills_window: bool = False
 
 
 class Flow:
@@ -116,6 +118,7 @@ class Flow:
     def _put_on_the_wire(self, part):
         sent = Sent(self._network.now_s, self, part)
         sent.may_be_lost = not self._network.lossy.keys().isdisjoint((self.source, self.target))
+        sent.fills_window = not self.room_bytes
         self._travelling.append(sent)
         self._network.sent.append(sent)
 

@@ -38,6 +38,8 @@ LOOPBACK_LATENCY_S = (0.000_02, 0.000_05)
 #: One in this many reads returns less than has arrived.
 _SHORT_READ_ONE_IN = 16
 _CONGESTED_WINDOWS = 8
+#: Longer than the latency of a slow link, and shorter than a retransmission timeout.
+_DELIVERING_WITHIN_S = 0.1
 #: Linux retransmits after these pauses. The last retransmission always arrives here.
 _RETRANSMISSION_TIMEOUTS_S = (0.2, 0.4, 0.8, 1.6)
 RETRANSMITTED_WITHIN_S = sum(_RETRANSMISSION_TIMEOUTS_S)
@@ -168,6 +170,23 @@ class SimNetwork:
             held_until_s = until_s if sent.arrived_s is None else min(until_s, sent.arrived_s)
             if sent.may_be_lost and held_until_s >= from_s and held_until_s - sent.at_s >= for_s:
                 return True
+        return False
+
+    def was_congested(self, for_s, from_s, until_s):
+        """Whether, for this long within a period, a link kept delivering and its window was full.
+
+        A link that is cut, or whose reader is paused, delivers nothing, and so does not count.
+        """
+        runs = {}
+        for sent in self.sent:
+            if not from_s <= sent.at_s <= until_s:
+                continue
+            first_s, last_s = runs.pop(sent.flow, (inf, -inf))
+            if sent.fills_window:
+                first_s = first_s if sent.at_s - last_s < _DELIVERING_WITHIN_S else sent.at_s
+                if sent.at_s - first_s >= for_s:
+                    return True
+                runs[sent.flow] = first_s, sent.at_s
         return False
 
     def process_killed(self, process):

@@ -193,9 +193,11 @@ class DeleteWitnesses(Witnesses):
             return
         op = cluster.history[number]
         # A link that has just resumed has yet to deliver what was queued behind the stall.
-        from_s = op.invoked_s - _STALLED_LINK_S
-        is_cut = cluster.loop.network.has_stalled(_STALLED_LINK_S, from_s, op.answered_s)
-        if not cluster.watch.exempt(document_id, stalled_link=is_cut):
+        network, from_s = cluster.loop.network, op.invoked_s - _STALLED_LINK_S
+        is_cut = network.has_stalled(_STALLED_LINK_S, from_s, op.answered_s)
+        # The delete must have waited for that link, which a quick one has not.
+        is_congested = network.was_congested(_STALLED_LINK_S, ending.invoked_s, ending.answered_s)
+        if not cluster.watch.exempt(document_id, stalled_link=is_cut, congested_link=is_congested):
             what = f"still there: {op}, after {ending}"
             cluster.watch.violations.append(Violation("I110", what, document_id))
 

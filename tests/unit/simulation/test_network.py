@@ -142,6 +142,29 @@ async def test_reset_between_two_machines_breaks_their_connections_at_both_ends(
     assert second.port != client.port
 
 
+@pytest.mark.parametrize("state", ["saturated", "short burst", "busy", "cut", "paused reader"])
+@two_machines
+async def test_only_a_saturated_link_counts_as_congested(loop, client, server, state):
+    """The exemption for congestion must not hide a read behind a paused node or a healthy link."""
+    network, from_s = loop.network, loop.time()
+    network.window_bytes, network.latency_s["a", "b"] = 100, (0.05, 0.05)
+    size = {"saturated": 2000, "busy": 0}.get(state, 500)
+    if state == "cut":
+        network.cut("a", "b")
+    if state == "paused reader":
+        loop.pause("b")
+    client.transport.write(bytes(size))
+    for _ in range(20):
+        client.transport.write(bytes(10))
+        await asyncio.sleep(0.05)
+    network.heal_all()
+    if state == "paused reader":
+        loop.resume("b")
+    await asyncio.sleep(1)
+    assert len(server.received) == size + 200
+    assert network.was_congested(0.6, from_s, loop.time()) == (state == "saturated")
+
+
 @two_machines
 async def test_connection_that_breaks_off_delivers_a_prefix_of_the_data(loop, client, server):
     """The sender keeps writing until it learns of the reset. Those bytes must not follow a gap."""

@@ -1139,8 +1139,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "copies-doubted": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: (
-                f"hold all replicas of {format_counts(v['count'], 'partition')}, and all are "
-                "fenced, so none can be rebuilt from another"
+                f"all replicas of {format_counts(v['count'], 'partition')} are fenced, so none "
+                "can be rebuilt from another"
             ),
             advice=lambda v: (
                 (

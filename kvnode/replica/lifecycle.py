@@ -83,6 +83,8 @@ from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.settings import LifecycleSettings
 
 _PURGE_STATE_ROW: Final = FixedSizeRowStruct(">QQQB")
+#: A value of the row's last byte. Earlier releases read any value but 0 as fenced.
+_FENCED_WITH_ALL_PURGES: Final = 2
 
 
 class PurgeState(msgspec.Struct, frozen=True):
@@ -99,14 +101,29 @@ class PurgeState(msgspec.Struct, frozen=True):
     newest_purged_deletion_ms: int = 0
     #: Whether this node's replica of the partition is out of service until it is rebuilt.
     fenced: bool = False
+    #: Whether this fenced replica took part in the latest purge that it knows of. If an operator
+    #: trusts it, no purged document returns, and none from before that purge is missing.
+    has_all_purges: bool = False
 
     def encode(self) -> bytes:
         return _PURGE_STATE_ROW.pack(
             self.purged_up_to_bucket,
             self.purge_agreed_up_to_bucket,
             self.newest_purged_deletion_ms,
-            self.fenced,
+            _FENCED_WITH_ALL_PURGES if self.fenced and self.has_all_purges else self.fenced,
         )
+
+    def with_fence(self, fenced: bool) -> "PurgeState":
+        """Return the state after the partition is taken out of service, or returned to it."""
+        return msgspec.structs.replace(self, fenced=fenced, has_all_purges=False)
+
+    def fenced_for_unknown_start(self) -> "PurgeState":
+        """Return the state after a peer has reported a start that this disk lacks.
+
+        That alone does not show a missed purge, because the peer's disk may be the old one.
+        """
+        has_all = self.has_all_purges if self.fenced else self.purged_up_to_bucket > 0
+        return msgspec.structs.replace(self, fenced=True, has_all_purges=has_all)
 
     def with_purge_agreed_up_to(self, bucket: int) -> "PurgeState":
         """Return the state after this node has agreed to purge tombstones up to ``bucket``."""
@@ -121,6 +138,7 @@ class PurgeState(msgspec.Struct, frozen=True):
             max(self.purge_agreed_up_to_bucket, bucket),
             max(self.newest_purged_deletion_ms, newest_deleted_ms),
             self.fenced,
+            self.has_all_purges,
         )
 
     def merge_peer_purge(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
@@ -132,14 +150,13 @@ class PurgeState(msgspec.Struct, frozen=True):
         if bucket <= self.purged_up_to_bucket:
             return self
         learned = self.with_purged_up_to(bucket, newest_deleted_ms)
-        return msgspec.structs.replace(
-            learned, fenced=self.fenced or bucket > self.purge_agreed_up_to_bucket
-        )
+        return learned.with_fence(True) if bucket > self.purge_agreed_up_to_bucket else learned
 
 
 def decode_purge_state(encoded: bytes) -> PurgeState:
     bucket, promised, newest_deleted_ms, fenced = _PURGE_STATE_ROW.unpack(encoded)
-    return PurgeState(bucket, promised, newest_deleted_ms, bool(fenced))
+    has_all_purges = fenced == _FENCED_WITH_ALL_PURGES
+    return PurgeState(bucket, promised, newest_deleted_ms, bool(fenced), has_all_purges)
 
 
 class IncomingRecordDecision(Enum):

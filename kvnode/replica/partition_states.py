@@ -39,8 +39,6 @@ Fences and probations are stored on disk. A node that does not own a partition m
 from collections.abc import Callable, Sequence
 from math import inf
 
-import msgspec
-
 from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import NotPartitionOwner, ReplicaFenced, StoreError
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, PurgeState, decode_purge_state
@@ -223,8 +221,12 @@ class PartitionStates:
 
     def set_fenced(self, partition: int, fenced: bool) -> None:
         """Take a partition out of service, or return it to service, in the current batch."""
+        self.set_purge_state(partition, self._lifecycle.purge_state(partition).with_fence(fenced))
+
+    def fence_for_unknown_start(self, partition: int) -> None:
+        """Fence a partition because a peer knows a start that this disk lacks."""
         state = self._lifecycle.purge_state(partition)
-        self.set_purge_state(partition, msgspec.structs.replace(state, fenced=fenced))
+        self.set_purge_state(partition, state.fenced_for_unknown_start())
 
     # How far tombstones have been purged.
 

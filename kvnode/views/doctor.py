@@ -325,7 +325,14 @@ def _fenced_partition_findings(
         documents = {
             name: statuses[name].documents_estimate or 0 for name in owners if name in statuses
         }
-        fullest = max(documents, key=lambda name: documents[name])
+        # An old copy may have the most documents, because it still has those that were purged.
+        fullest = max(
+            documents,
+            key=lambda name: (
+                len(partitions.intersection(statuses[name].fenced_with_all_purges)),
+                documents[name],
+            ),
+        )
         code: FindingCode = "copies-silent" if silent else "copies-doubted"
         # Nodes on empty databases know of a backup only once its follower has reached them.
         if (is_followed or not documents[fullest]) and not silent:

@@ -247,6 +247,8 @@ class NodeStatus(msgspec.Struct):
     findings: list[Finding] | UnsetType = UNSET
     #: Partitions that the node does not serve until they are rebuilt.
     fenced_partitions: list[int] = msgspec.field(default_factory=list, name="fenced")
+    #: Those of them in which the node has missed no purge of tombstones. Older releases omit it.
+    fenced_with_all_purges: list[int] = []
     #: The number of partitions whose reads the node confirms with a peer, because it may have
     #: missed writes.
     catching_up_partitions: int = 0

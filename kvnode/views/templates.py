@@ -43,7 +43,7 @@ class FindingValues(TypedDict, total=False):
     others: TextOrList
     #: The ids of the nodes that the message lists.
     names: TextOrList
-    #: The replica that has the most documents.
+    #: The replica to trust: it has missed the fewest purges, and then has the most documents.
     fullest: TextOrList
     #: The node that delays replication or a layout change.
     slowest: TextOrList

@@ -13,9 +13,11 @@ from kvnode.storage.identity import ReplacedDatabaseMarker
 from kvnode.storage.keys import PEER_INCARNATION_PREFIX, REPLACED_DATABASE_MARKER_KEY
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HintSettings
+from kvnode.views.cluster import node_view_from_status
+from kvnode.views.doctor import diagnose
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.run import simulated
-from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending, holders, rebuilt
+from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending, holders, purged, rebuilt
 from tests.simulation.support.repairs import OFTEN
 
 LINK_S = 0.5
@@ -180,6 +182,40 @@ async def test_disks_restored_one_at_a_time_are_rebuilt_automatically(cluster):
     for name in cluster.nodes:
         await restored(cluster, name)
         await cluster.until_none(lambda: in_doubt(cluster), 10.0)
+
+
+@simulated(ending(), seeds=2)
+async def test_doctor_suggests_no_snapshot_that_would_bring_purged_documents_back(cluster):
+    """The snapshot fences both rebuilt peers. Regression: it was chosen for its many documents."""
+    doomed = [(await cluster.create("a1", f"doomed {n}", write=3)).document_id for n in range(3)]
+    kept = (await cluster.create("a1", "kept", write=3)).document_id
+    snapshot = await cluster.copied("a3")
+    for document_id in doomed:
+        await cluster.delete("a1", document_id, write=3)
+    for document_id in doomed:
+        await purged(cluster, document_id)
+    for name in ("a1", "a2"):
+        await cluster.copied(name)
+        await asyncio.sleep(3.0)
+        cluster.wipe(name)
+        cluster.nodes[name].start()
+        await rebuilt(cluster, name, (kept,), doomed)
+    cluster.replace_disk("a3", snapshot)
+    cluster.nodes["a3"].start()
+    await asyncio.sleep(3.0)
+    # The evidence must outlast a restart, which is the first thing that an operator tries.
+    for name in cluster.nodes:
+        await cluster.copied(name)
+    await asyncio.sleep(3.0)
+    views = [
+        node_view_from_status(one.own, report_status(one.serving)) for one in cluster.nodes.values()
+    ]
+    findings = diagnose(cluster.settings, views, {"a": cluster.ring.owners})
+    (stuck,) = (finding for finding in findings if finding.code == "copies-doubted")
+    cluster.nodes[stuck.values["fullest"]].serving.background.ledger.unfence_all()
+    for name in cluster.nodes:
+        await rebuilt(cluster, name, (kept,), doomed)
+        assert isinstance(await shown(cluster, name, kept), FoundDocument)
 
 
 @simulated(OFTEN, seeds=3)

@@ -64,11 +64,15 @@ Rules for leases
     its region has confirmed it, which implies that this node has that node's layout. A region's
     only member may have no such node, so its wait is limited (``_layout_confirmation_timeout_s``).
 
-Limitation
-----------
+Limitations
+-----------
 Suppose that only one other replica is up, and that it has not seen the missing incarnation. The
 outdated disk is then served until a node that has seen the incarnation returns. Waiting for all
 replicas would prevent this, but then no node could restart while another is down.
+
+A rebuilt disk has learned only the incarnations that its peers had stored at the time. A peer with
+an older disk may report an earlier one, and so fence it again. Low numbers cannot be ignored,
+because a node on an empty disk counts from 1 again, and may have acknowledged deletes since.
 
 Source of leases: Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed
 file cache consistency", SOSP 1989.
@@ -439,7 +443,7 @@ class LeaseManager(ServiceBase):
         )
         self._store_incarnation_number(self._incarnation.number)
         for partition in self._same_region_replicas:
-            self._states.set_fenced(partition, True)
+            self._states.fence_for_unknown_start(partition)
         self._replica.outbox.schedule_full_repair()
         self._on_stale_disk(number)
 

@@ -75,6 +75,21 @@ _few = st.integers(0, 6)
 _states = st.builds(PurgeState, _few, _few, _few, st.booleans())
 
 
+@given(_states, _few)
+def test_fence_records_whether_the_replica_has_missed_a_purge(state, bucket):
+    """Only a replica that was serving after a purge has all purges, until it learns otherwise."""
+    fenced = state.fenced_for_unknown_start()
+    assert fenced.has_all_purges == (not state.fenced and state.purged_up_to_bucket > 0)
+    assert fenced.fenced_for_unknown_start() == fenced == decode_purge_state(fenced.encode())
+    # Earlier releases see a fence in any value of this byte but 0.
+    assert fenced.encode()[-1]
+    is_missed = bucket > max(state.purged_up_to_bucket, state.purge_agreed_up_to_bucket)
+    learned = fenced.merge_peer_purge(bucket, 0)
+    assert learned.fenced
+    assert learned.has_all_purges == (fenced.has_all_purges and not is_missed)
+    assert fenced.with_fence(False) == replace(state, fenced=False)
+
+
 @given(_states, _few, _few)
 def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
     state, bucket, newest_deleted_ms

@@ -172,6 +172,8 @@ class DiskWatch:
         self.started_cut_off = set()
         #: The id and the timestamp of each erasure that has reported replicas as unread.
         self.unread_erasures = set()
+        #: The ids of which some disk has quarantined a copy.
+        self.quarantined_ids = set()
         self.holdings = Holdings()
         #: All documents that ever had a content.
         self.ids_of = {}
@@ -281,6 +283,8 @@ class DiskWatch:
                 case prefix if prefix == IDEMPOTENCY_CONFLICT_PREFIX and value:
                     conflict = decode_conflict_row(value)
                     self.listed_conflicts.add((conflict.document_id, conflict.lost_created_at_ms))
+                case b"q" if value and len(key) > 1:
+                    self.quarantined_ids.add(document_id_of(key))
                 case b"f" if value is not None:
                     self._purge_state_changed(disk, key, decode_purge_state(value))
                 # Erasing an entry's content is no new write, and the entry may be in flight.

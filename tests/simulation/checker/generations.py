@@ -26,7 +26,7 @@ a common region. A put that reuses its key uses every region, unless it has chos
 session gives I1 and I3 at any level. ``scripts.exemptions`` has all exceptions.
 """
 
-from itertools import combinations, product
+from itertools import combinations, filterfalse, product
 from math import inf
 
 from msgspec.structs import replace
@@ -344,6 +344,18 @@ class _Key:
             record.created_at_ms != document.create.created_at_ms for record in records
         )
 
+    def was_never_live(self, document):
+        """Whether no client has seen a document, and its replicas have only quarantined it.
+
+        That happens to a failed put whose election is completed after the tombstone retention.
+        """
+        records = self.evidence.holdings.since(self.document_id, -inf)
+        return (
+            self.document_id in self.evidence.quarantined_ids
+            and not document.witnesses
+            and all(record.created_at_ms != document.create.created_at_ms for record in records)
+        )
+
     def purge_s(self, document):
         """Return when a disk first purged the tombstone of a document, or of a later one."""
         purges_s = [
@@ -586,7 +598,7 @@ def _creations(key):
 
 
 def _overlaps(key):
-    for one, other in combinations(key.documents.values(), 2):
+    for one, other in combinations(filterfalse(key.was_never_live, key.documents.values()), 2):
         both_s = max(one.stored_s, other.stored_s)
         if both_s < min(one.may_end_s, other.may_end_s) and key.compete(one, other):
             what = f"{one} and {other} are both live at {both_s:.4f} s: {other.origins[0]}"

@@ -98,6 +98,7 @@ def evidence_of(
     reached=None,
     cut_off=(),
     unread_s=(),
+    is_quarantined=False,
 ):
     """Return what the simulation would know. The machines in ``cut_off`` reach no majority."""
     regions = {"a1": "a", "b1": "b"}
@@ -111,6 +112,7 @@ def evidence_of(
         faults_s=faults_s,
         started_cut_off={op for op, _ in steps if op.via in cut_off},
         unread_erasures={(ID, ms(at_s)) for at_s in unread_s},
+        quarantined_ids={ID} if is_quarantined else set(),
         holdings=holdings_of(steps, reached or {}, purged or {}),
         replica_sets=lambda _, region, *__: [replicas_of(region)],
         level_s=inf,
@@ -366,6 +368,22 @@ def test_delete_explains_no_loss_once_any_form_of_its_tombstone_was_purged(purge
 def test_only_the_clock_that_dated_a_delete_can_block_an_expired_key(spans, verdict):
     steps = [put(BRIEF), delete(20, BRIEF), put(document(b"y", 90, 1), DELETED)]
     assert verdicts(steps, reuses=False, wrong_clocks=spans) == {verdict}
+
+
+@pytest.mark.parametrize(
+    ("answer", "replicas", "is_quarantined", "verdict"),
+    [
+        (UNKNOWN, 0, True, set()),
+        (UNKNOWN, 0, False, {"I9"}),
+        (UNKNOWN, 1, True, {"I9"}),
+        (None, 0, True, {"I9"}),
+    ],
+)
+def test_only_a_failed_put_that_was_only_quarantined_leaves_its_key_free(
+    answer, replicas, is_quarantined, verdict
+):
+    steps = [put(X, answer), put(document(b"y", 90))]
+    assert broken(steps, reached={X: replicas}, is_quarantined=is_quarantined) == verdict
 
 
 @pytest.mark.parametrize(("unread_s", "verdict"), [(20, "unread_erasure"), (10, "I36")])

@@ -546,6 +546,9 @@ class ReceiptWatch:
                 is_later = all(op.invoked_s > first_ended_s for op in self._origins(create))
                 if not (is_later and times_ms == {erased_at_ms}):
                     continue
+                if _was_replaced(stored, create, sent_s):
+                    # A replay that meets a later document names its predecessor, which has ended.
+                    continue
                 is_future = create.created_at_ms > erased_at_ms + 2000 * self._margin_s
                 is_first = is_future and not create.generation
                 if not self._cluster.watch.exempt(document_id, future_key=is_first):
@@ -580,6 +583,15 @@ def _are_rivals(one, other):
     created_ms = max(one.created_at_ms, other.created_at_ms)
     expires_ms = min(one.expires_at_ms or inf, other.expires_at_ms or inf)
     return one.generation == other.generation and (one.generation > 0 or created_ms < expires_ms)
+
+
+def _was_replaced(stored, create, by_s):
+    """Whether a key's next generation had been stored by a given time."""
+    return any(
+        isinstance(part, Create) and part.generation > create.generation
+        for part, at_s in stored.items()
+        if stored[create] < at_s < by_s
+    )
 
 
 def _is_for(tombstone, create):

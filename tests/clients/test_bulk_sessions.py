@@ -41,6 +41,10 @@ class StaleReplica:
             self.earlier[id_] if id_ in self.earlier and self.tokens[id_].isdisjoint(brought) else r
             for id_, r in zip(ids, results_of(reply), strict=True)
         ]
+        for id_ in self.earlier.keys() & ids:
+            if not self.tokens[id_].isdisjoint(brought):
+                # The client replaces its token with this one, which may have a later date.
+                self.tokens[id_].add(token)
         body = json.dumps({"errors": True, "results": results}).encode()
         return response(200, body, {"Stele-Session": token})
 

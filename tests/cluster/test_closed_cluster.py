@@ -12,7 +12,10 @@ from contextlib import closing, contextmanager, suppress
 
 import pytest
 
+from cluster.admin import api
 from kvnode.process import STARTUP_WAIT_VARIABLE
+from kvnode.views import routes
+from kvnode.views.follower import GateOrder
 from kvnode.views.nodes import BEHIND_BACKUP_REASON
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, redis_config, wait_until
@@ -86,6 +89,8 @@ def test_closed_cluster_rejects_every_client_until_the_doctors_advice_is_followe
         wait_for_update(cluster)
 
         roll_back()
+        # A node closes before that is durable, but responds to a verdict only afterwards.
+        api.send(cluster.var.settings().node[0], routes.FOLLOWER_GATE(body=GateOrder()))
         # A start keeps the node running for the restore, and reports why it is not ready.
         cluster.kill("a1")
         assert BEHIND_BACKUP_REASON in cluster.stele("up", exit_code=1).stdout

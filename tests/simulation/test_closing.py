@@ -26,6 +26,7 @@ from kvnode.views.nodes import AWAITING_FOLLOWER_REASON, BEHIND_BACKUP_REASON
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.run import simulated
+from tests.simulation.sickness import hang_disk, heal_disk
 from tests.simulation.support.backed_up_keys import SETTINGS, Key
 from tests.simulation.support.backups import copy_disks, replace_disks
 from tests.simulation.support.followers import Rig, record
@@ -114,6 +115,37 @@ async def test_rollback_closes_the_cluster_through_restarts_until_a_restore(clus
         check(cluster, OPEN)
         assert all(machine.stored(key.id).create is None for machine in cluster.alive())
         await rig.update()
+
+
+@pytest.mark.parametrize("is_durable", [True, False])
+@simulated(SETTINGS)
+async def test_crash_during_a_closure_never_opens_a_waiting_node(cluster, tmp_path, is_durable):
+    """A node closes at once, responds once that is durable, and otherwise gets another verdict."""
+    rig, _, disks = await closed(cluster, tmp_path)
+    order = GateOrder(cluster.nodes["a1"].serving.access.backup_closure)
+    await replace_disks(cluster, disks)
+    await asyncio.sleep(3.0)
+    check(cluster, OPEN)
+    for machine in cluster.alive():
+        hang_disk(machine)
+    response = asyncio.ensure_future(
+        on_node(cluster, "a1", lambda node: node.followed_backup.apply_gate_order(order))
+    )
+    await asyncio.sleep(0.5)
+    check(cluster, CLOSED)
+    assert not response.done()
+    if is_durable:
+        heal_disk(cluster.nodes["a1"])
+        await response
+    response.cancel()
+    cluster.kill(*cluster.nodes)
+    for machine in cluster.nodes.values():
+        heal_disk(machine)
+    wait_at_next_start(cluster)
+    await cluster.restart(*cluster.nodes)
+    await asyncio.sleep(3.0)
+    check(cluster, CLOSED if is_durable else WAITING)
+    await review(rig, CLOSED)
 
 
 @simulated(SETTINGS)

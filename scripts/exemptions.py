@@ -46,7 +46,7 @@ EXEMPTIONS: Final = {
         "A link that delivers nothing for 0.6 s counts as cut",
     ),
     "congested_link": Exemption(
-        "a read returns a deleted document after the delete has waited 0.6 s for a saturated link",
+        "a read returns a deleted document whose replica's link was saturated for 0.6 s",
         "reference/consistency.md",
         "So does a link that is too congested to deliver a delete within 60 % of its remaining "
         "time.",

@@ -172,12 +172,13 @@ class SimNetwork:
                 return True
         return False
 
-    def was_congested(self, for_s, from_s, until_s):
-        """Whether, for this long within a period, a link kept delivering and its window was full.
+    def congested_targets(self, for_s, from_s, until_s):
+        """Return the receivers of the links that were saturated for this long within a period.
 
-        A link that is cut, or whose reader is paused, delivers nothing, and so does not count.
+        A saturated link keeps delivering, and its window stays full. A link that is cut, or whose
+        reader is paused, delivers nothing, and so does not count.
         """
-        runs = {}
+        runs, targets = {}, set()
         for sent in self.sent:
             if not from_s <= sent.at_s <= until_s:
                 continue
@@ -185,9 +186,9 @@ class SimNetwork:
             if sent.fills_window:
                 first_s = first_s if sent.at_s - last_s < _DELIVERING_WITHIN_S else sent.at_s
                 if sent.at_s - first_s >= for_s:
-                    return True
+                    targets.add(sent.flow.target)
                 runs[sent.flow] = first_s, sent.at_s
-        return False
+        return targets
 
     def process_killed(self, process):
         """Close the sockets of a killed process, as the kernel does: peers get resets."""

@@ -185,6 +185,8 @@ class DeleteWitnesses(Witnesses):
     async def _look(self, read, via, ending, document_id):
         cluster = self._cluster
         number = len(cluster.history)
+        # Other faults damage records, which then cannot be decoded.
+        holders = _live_holders(cluster, document_id) if self.judges else set()
         found = await _result_of(read(via))
         if not self.judges:
             return
@@ -195,11 +197,18 @@ class DeleteWitnesses(Witnesses):
         # A link that has just resumed has yet to deliver what was queued behind the stall.
         network, from_s = cluster.loop.network, op.invoked_s - _STALLED_LINK_S
         is_cut = network.has_stalled(_STALLED_LINK_S, from_s, op.answered_s)
-        # The delete must have waited for that link, which a quick one has not.
-        is_congested = network.was_congested(_STALLED_LINK_S, ending.invoked_s, ending.answered_s)
+        # The delete must have waited for a link to a replica that had not stored it by the read.
+        behind = network.congested_targets(_STALLED_LINK_S, ending.invoked_s, ending.answered_s)
+        is_congested = not behind.isdisjoint(holders)
         if not cluster.watch.exempt(document_id, stalled_link=is_cut, congested_link=is_congested):
             what = f"still there: {op}, after {ending}"
             cluster.watch.violations.append(Violation("I110", what, document_id))
+
+
+def _live_holders(cluster, document_id):
+    """Return the nodes whose disks have a document, and no tombstone for it."""
+    records = {name: machine.stored(document_id) for name, machine in cluster.nodes.items()}
+    return {name for name, one in records.items() if one and one.create and not one.tombstone}
 
 
 class HedgingTakers(Witnesses):

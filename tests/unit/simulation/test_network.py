@@ -162,7 +162,8 @@ async def test_only_a_saturated_link_counts_as_congested(loop, client, server, s
         loop.resume("b")
     await asyncio.sleep(1)
     assert len(server.received) == size + 200
-    assert network.was_congested(0.6, from_s, loop.time()) == (state == "saturated")
+    targets = network.congested_targets(0.6, from_s, loop.time())
+    assert targets == ({"b"} if state == "saturated" else set())
 
 
 @two_machines

@@ -102,3 +102,12 @@ async def test_half_close_stops_a_delete_only_if_the_node_has_held_it_up(
         assert await wire.reply() == bulk("v")
         is_rejected = held_up_s or words[0] == "GETDEL"
         assert (await wire.reply()).startswith(b"-TRYAGAIN" if is_rejected else b":1")
+
+
+async def test_only_skipped_time_counts_as_a_pause_of_the_test_server(wire, monkeypatch):
+    """Regression: a stall of a busy machine failed a test with a correct rejection."""
+    loop = asyncio.get_running_loop()
+    real_s = loop.time
+    assert await wire.call("SET", "k", "v") == OK
+    monkeypatch.setattr(loop, "time", lambda: real_s() + 4.5)
+    assert await wire.call("DEL", "k") == b":1\r\n"

@@ -93,7 +93,7 @@ def without_core():
 class StoppedWallClock:
     """Wall time stands still until a test moves it; the monotonic clock is the event loop's.
 
-    ``Served.let_pass`` advances the monotonic clock.
+    ``Served.let_pass`` advances both monotonic clocks.
     """
 
     def __init__(self):
@@ -108,7 +108,9 @@ class StoppedWallClock:
         """The event loop's time, plus the time that the test has skipped."""
         return asyncio.get_running_loop().time() + self.ahead_s
 
-    monotonic_with_suspend_s = monotonic_s
+    def monotonic_with_suspend_s(self):
+        """Only the skipped time, so that a stalled machine never ends a client's wait."""
+        return self.ahead_s
 
 
 class CountedRequests:

@@ -58,7 +58,4 @@ def test_response_wins_over_a_deadline_that_has_passed_during_a_stall(command, p
         arguments = proxy.url, client.create("ann").id
     proxy.otherwise = respond_during_a_stall
     with subprocess.Popen([*command, *arguments], cwd=ROOT, stdout=subprocess.PIPE) as application:
-        printed = application.communicate(timeout=PATIENCE_S)[0]
-    methods = [request.method for request in proxy.requests]
-    # Node prints nothing if a signal ends it, or if a promise never settles (exit code 13).
-    assert printed == b"ann\n", f"exit code {application.returncode} after {methods}"
+        assert application.communicate(timeout=PATIENCE_S)[0] == b"ann\n"

@@ -91,9 +91,9 @@ def without_core():
 
 
 class StoppedWallClock:
-    """Wall time stands still until a test moves it; the monotonic clock is the event loop's.
+    """Wall time stands still until a test moves it. Only ``monotonic_s`` follows the event loop.
 
-    ``Served.let_pass`` advances both monotonic clocks.
+    ``Served.let_pass`` advances ``monotonic_s`` and ``monotonic_with_suspend_s``.
     """
 
     def __init__(self):

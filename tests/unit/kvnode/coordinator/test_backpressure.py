@@ -84,6 +84,38 @@ async def test_large_create_waits_for_its_slowest_replica_and_succeeds(here, beh
     assert took_s == pytest.approx(min(delay_s, DEADLINE_S / 2) * (behind in OWNERS), abs=0.05)
 
 
+@pytest.mark.parametrize("behind", [A1, A3])
+@pytest.mark.parametrize("delay_s", [0.5, 30.0])
+@pytest.mark.parametrize("quiet_s", [0.2, 1.0, 3.0])
+@virtually
+async def test_time_since_the_last_large_create_counts_as_waiting(behind, delay_s, quiet_s):
+    region = await region_with_delay(A1, behind, delay_s)
+    await region.create(1, LARGE, sloppy=True)
+    await asyncio.sleep(quiet_s)
+    _, failed, took_s = await region.create(1, LARGE, sloppy=True)
+    assert failed is None
+    assert took_s == pytest.approx(max(0, min(delay_s, DEADLINE_S / 2) - quiet_s), abs=0.05)
+
+
+@virtually
+async def test_quiet_time_lets_only_the_first_create_of_a_burst_through():
+    region = await region_with_delay(A1, A1, 0.5)
+    await asyncio.sleep(60)
+    outcomes = await asyncio.gather(*(region.create(1, LARGE, sloppy=True) for _ in range(5)))
+    took_s = sorted(took_s for _, _, took_s in outcomes)
+    assert took_s == pytest.approx([0, 0.5, 0.5, 0.5, 0.5], abs=0.05)
+
+
+@virtually
+async def test_create_that_arrives_while_another_waits_has_no_quiet_time():
+    region = await region_with_delay(A1, A1, 0.5)
+    first = asyncio.create_task(region.create(1, LARGE, sloppy=True))
+    await asyncio.sleep(0.3)
+    _, _, took_s = await region.create(1, LARGE, sloppy=True)
+    await first
+    assert took_s == pytest.approx(0.5, abs=0.05)
+
+
 @virtually
 async def test_small_create_neither_waits_nor_polls():
     region = await region_with_delay(A1, A1, 1.0)

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
-import plyvel
 
 from cluster.audit.sealed import Decrypter, Keys
 from cluster.key_sources import find_node_keys
@@ -20,6 +19,7 @@ from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import decode
 from kvnode.model.record import FINGERPRINT_BYTES
 from kvnode.model.subjects import SubjectHasher
+from kvnode.native import import_plyvel
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from scripts.erasure.population import TENANTS, Document, Person, Population
 from scripts.erasure.traces import TraceIndex
@@ -176,7 +176,10 @@ def _in_parallel(places: Mapping[str, Path], examine: Callable[[Path], T]) -> di
 
 def _contents_in(directory: Path) -> list[str]:
     """Return the content of each live record in a stopped node's database."""
-    with closing(plyvel.DB(str(directory))) as database, (directory / "KEYS.0").open("rb") as file:
+    with (
+        closing(import_plyvel().DB(str(directory))) as database,
+        (directory / "KEYS.0").open("rb") as file,
+    ):
         keys = Keys(find_node_keys(directory).keys)
         keys.add(file)
 

@@ -1,15 +1,13 @@
 """Engines for the contract tests, each with its own loop and ways to restart and crash."""
 
 import asyncio
-import importlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
-from kvnode.native import leveldb
+from kvnode.native import import_plyvel, leveldb
 from kvnode.storage.commit import Engine
 from kvnode.storage.database import create_database
 from kvnode.storage.identity import DatabaseIdentity
@@ -20,7 +18,7 @@ from tests.support.memory import MemoryDisk, MemoryEngine
 #: Longest wait for what should come at once; only a failing test ever waits as long.
 PATIENCE_S = 20.0
 #: The fallback binding where the native core was not built.
-PLYVEL = importlib.import_module("plyvel_next" if find_spec("plyvel_next") else "plyvel")
+PLYVEL = import_plyvel()
 #: The available LevelDB bindings, by name.
 LIBRARIES = {library.__name__.rpartition(".")[2]: library for library in (leveldb, PLYVEL)}
 

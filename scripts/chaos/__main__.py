@@ -26,7 +26,7 @@ from kvnode.config.secret import read_secret
 from kvnode.topology.ids import derive_tenant_id_xor_mask, id_from_idempotency_key
 from scripts.chaos.plan import DESTRUCTIVE, BadPlan, as_text, parse, parse_kinds, random_plan
 from scripts.chaos.runner import RECOVERY_TIMEOUT_S, PlanRunner
-from scripts.chaos.story import print_faults, print_guarantees
+from scripts.chaos.story import print_faults, print_guarantees, print_stalls
 from scripts.command import run
 from scripts.stage.backups import running_follower
 from scripts.stage.cluster import NODES_MAX, REUSE_CONFIG, ClusterError, redis_config
@@ -165,6 +165,7 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
             check_backup()
         judgement = monitor.judgements["clients"]
         print_faults(runner.finished, load.history, judgement.stale_reads)
+        print_stalls(cluster.stalls, load.history)
         print_guarantees(judgement)
         return passed
 

@@ -10,6 +10,7 @@ from cluster.commands.tables import AutoFitTable
 from scripts.chaos.runner import Injected
 from scripts.stage import checker
 from scripts.stage.checker import Judgement
+from scripts.stage.disruptions import RECOVERY_S, Disruption
 from scripts.stage.play import Tally
 from scripts.stage.report import print_raw
 from scripts.stage.workload.history import FAILED, Operation
@@ -47,6 +48,21 @@ def print_faults(
     print_raw("\nWhat the clients saw:\n")
     Console().print(table)
     print_raw(_LEGEND)
+
+
+def print_stalls(stalls: Sequence[Disruption], history: Sequence[Operation]) -> None:
+    """Report the stalls that excused stale reads, because the plan does not show them."""
+    met = [
+        stall
+        for stall in stalls
+        if any(stall.counts_during(sent.started_s, sent.ended_s) for sent in history)
+    ]
+    if met:
+        total_s = sum(stall.until_s - stall.from_s for stall in met)
+        print_raw(
+            f"\nThis machine stalled the proxies for {total_s:.1f} s in all. Each stall counts as\n"
+            f"a network fault, so it allows stale reads until {RECOVERY_S:g} s after its end."
+        )
 
 
 def print_guarantees(judgement: Judgement) -> None:

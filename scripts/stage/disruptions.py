@@ -26,16 +26,15 @@ class Disruption(NamedTuple):
     #: The nodes whose process or disk was faulty. Empty for a fault of the network.
     nodes: tuple[str, ...] = ()
 
+    def counts_during(self, from_s: float, until_s: float) -> bool:
+        return self.from_s < until_s and from_s < self.until_s + RECOVERY_S
+
 
 def may_hide(disruptions: Iterable[Disruption], removal: Operation, read: Operation) -> bool:
     """Whether faults allow a read to miss an earlier removal in its region."""
     is_weak = removal.quorum is Quorum.WEAK
     since_s = removal.started_s if is_weak else read.started_s
-    met = [
-        fault
-        for fault in disruptions
-        if fault.from_s < read.ended_s and since_s < fault.until_s + RECOVERY_S
-    ]
+    met = [fault for fault in disruptions if fault.counts_during(since_s, read.ended_s)]
     return (
         any(not fault.nodes for fault in met)
         or len({node for fault in met for node in fault.nodes}) > 1

@@ -316,13 +316,15 @@ async def test_take_does_not_wait_for_the_reservations_of_a_crashed_coordinator(
     assert await first == "unknown"
 
 
-@simulated(settings_of(4))
+@simulated(settings_of(4), seeds=3)
 async def test_take_waits_for_the_reservations_of_a_connected_coordinator_to_expire(cluster):
     document_id = await secret(cluster)
-    _, first, _ = await reserve_through_fallback(cluster, document_id)
+    via, first, _ = await reserve_through_fallback(cluster, document_id)
     other = cluster.owners(document_id)[0]
     assert await take(cluster, other, document_id, timeout_s=1.0) == "unavailable"
     assert await first == "unknown"
+    # End the interception, or a racer on that node would stall in the same way.
+    del cluster.nodes[via].serving.transport.request
     assert await race(cluster, document_id) == ONE_WINNER
 
 

@@ -36,16 +36,18 @@ if NO_CORE_WARNING:
 
 def _incompatibility(wheels: list[str]) -> str:
     """Return why the wheels do not fit this Python or processor, or "" if they do."""
-    python_tag = f"cp{sys.version_info[0]}{sys.version_info[1]}"
-    machines = {name.removesuffix(".whl").partition("_")[2] for name in wheels if "-cp" in name}
-    pythons = sorted({part for name in wheels for part in name.split("-") if part[:3] == "cp3"})
-    fits = python_tag in pythons and any(name.endswith(platform.machine()) for name in machines)
-    if fits:
+    tags = [name.removesuffix(".whl").split("-")[-3:] for name in wheels]
+    # A wheel for the stable ABI names the oldest Python that it fits, which Stele may not support.
+    builds = [(int(abi[3:]), system) for _, abi, system in tags if abi.startswith("cp3")]
+    if not any(system.endswith(platform.machine()) for _, system in builds):
+        return f"this file was not built for {platform.machine()}. Build it on such a machine."
+    minors = sorted({minor for minor, _ in builds})
+    if sys.version_info[1] in minors:
         return ""
-    known = " and ".join(f"3.{tag[3:]}" for tag in pythons if tag != "cp3")
     return (
-        f"this file was built for Python {known}, but this is Python {platform.python_version()} "
-        f"on {platform.machine()}; use another Python, or build it on a matching machine."
+        f"this file needs Python 3.{minors[0]} to 3.{minors[-1]}, "
+        f"not {platform.python_version()}.\n"
+        f"Install one of those, and run the command with it, such as python3.{minors[-1]}."
     )
 
 

@@ -6,10 +6,12 @@ import subprocess
 import sys
 import sysconfig
 from pathlib import Path
+from types import SimpleNamespace
 from zipfile import ZipFile
 
 import pytest
 
+from scripts import install
 from scripts.package import build, collect, needs, pack, run
 
 METADATA = """\
@@ -52,6 +54,31 @@ def test_build_skips_bytecode_that_another_process_is_writing(tmp_path, monkeypa
     monkeypatch.setattr("scripts.package.build_wheels", lambda *_: sys.exit("copied"))
     with pytest.raises(SystemExit, match="copied"):
         build(tmp_path, "1")
+
+
+@pytest.mark.parametrize(
+    ("minor", "machine", "said"),
+    [
+        (10, "x86_64", "needs Python 3.11 to 3.14, not 3.10.1"),
+        (11, "x86_64", ""),
+        (14, "x86_64", ""),
+        (15, "x86_64", "such as python3.14"),
+        (14, "aarch64", "not built for aarch64"),
+    ],
+)
+def test_installer_names_the_pythons_that_it_fits(monkeypatch, minor, machine, said):
+    """Regression: a wheel for the stable ABI of 3.10 made that version look supported."""
+    wheels = [
+        "pip-26.0-py3-none-any.whl",
+        "pyrage-1.4.0-cp310-abi3-manylinux_2_17_x86_64.manylinux2014_x86_64.whl",
+        *(f"uvloop-0.24.0-cp3{n}-cp3{n}-manylinux2014_x86_64.whl" for n in range(11, 15)),
+    ]
+    monkeypatch.setattr(install, "sys", SimpleNamespace(version_info=(3, minor)))
+    monkeypatch.setattr(platform, "machine", lambda: machine)
+    monkeypatch.setattr(platform, "python_version", lambda: f"3.{minor}.1")
+    problem = install._incompatibility(wheels)
+    assert said in problem
+    assert bool(problem) == bool(said)
 
 
 def test_an_installation_is_readable_by_the_service_user_under_any_umask(tmp_path):

@@ -21,7 +21,7 @@ jobs:
       STELE_REQUIRE_TOOLS: "1"
     # .ci/run installs Debian packages as root.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # An init process reaps the nodes that the tests kill.
       options: --init
     steps:
@@ -35,7 +35,7 @@ jobs:
       # Debian 12's Node is too old for the JavaScript client.
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       # .ci/tools gets Helm, the S3 servers and the other Python versions from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
         with:

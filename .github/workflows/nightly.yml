@@ -27,7 +27,7 @@ jobs:
       STELE_REQUIRE_TOOLS: "1"
     # ci.yml explains the container and the first steps.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v6
@@ -37,7 +37,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -24,7 +24,7 @@ jobs:
     # Debian packages the core's libraries as static archives, with their licence notices. A core
     # that is built here needs glibc 2.34 (see kvnode/native/glibc.cc).
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init
     env:
       MACHINE: ${{ matrix.machine }}

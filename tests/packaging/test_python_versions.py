@@ -7,18 +7,22 @@ import json
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from kvnode.native import NO_CORE_WARNING
-from scripts.package import copy_tree, pythons, run
-from tests.packaging.environments import QUICK, InstalledCluster
+from scripts.package import build_wheels, copy_tree, pythons, run
+from scripts.stage.cluster import LocalCluster
+from tests.packaging.environments import PROGRAM, QUICK, Environment, InstalledCluster
 from tests.support.pages import example_of_readme
 from tests.support.tools import skip_or_fail
 
 #: These tests download each Python, and Stele's dependencies for it.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
+#: Nodes cannot use this version, because plyvel has no build for it.
+NEWEST = "3.15"
 
 
 def find(version, to):
@@ -75,3 +79,15 @@ def test_fresh_clone_serves_documents_on_each_supported_python_version(version, 
             cluster.stele("down")
     finally:
         cluster.close()
+
+
+def test_client_works_on_the_newest_python(tmp_path):
+    client = Environment(tmp_path, find(NEWEST, tmp_path / "python"))
+    for name in ("tree", "cluster"):
+        (tmp_path / name).mkdir()
+    wheels = build_wheels(copy_tree(tmp_path / "tree"), tmp_path, {"STELE_CORE_SOURCES": "none"})
+    client.pip("install", "--no-compile", wheels["stele-client"])
+    with closing(LocalCluster(tmp_path / "cluster", nodes=1, config=QUICK)) as cluster:
+        cluster.up()
+        printed = client.python("-W", "error", "-c", PROGRAM, cluster.http_url("a1"))
+    assert printed.endswith(" not-found")

@@ -17,6 +17,7 @@ from cluster.install import changes
 from cluster.install.changes import Change, run
 from cluster.install.defaults import SERVICE_FILE
 from cluster.install.users import acting_as, groups_of, owner_of, service_user
+from kvnode.runtime.memory_files import create_memory_file
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 
@@ -48,7 +49,7 @@ def run_as_service(program: Path, words: Sequence[str], keys: Mapping[str, Path]
     with ExitStack() as stack:
         descriptors = {}
         for option, path in keys.items():
-            copy = stack.enter_context(os.fdopen(os.memfd_create(path.name), "wb", buffering=0))
+            copy = stack.enter_context(os.fdopen(create_memory_file(), "wb", buffering=0))
             copy.write(path.read_bytes())
             os.fchmod(copy.fileno(), 0o600)
             os.fchown(copy.fileno(), *user)

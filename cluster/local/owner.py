@@ -21,6 +21,7 @@ from typing import Final
 
 from cluster.errors import CommandError
 from kvnode.config.ownership import Owner, acting_as, acting_as_owner
+from kvnode.runtime.memory_files import create_memory_file
 
 #: The files in question are keys and settings.
 _FILE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -52,7 +53,7 @@ def keep_readable(path: Path, owner: Owner) -> Path:
     if len(content) > _FILE_BYTES_MAX:
         raise CommandError(f"{path} is too large for a key or for settings. Check the path.")
     copy = _CopiedFile(path)
-    copy.descriptor = os.memfd_create("copy")
+    copy.descriptor = create_memory_file()
     with os.fdopen(copy.descriptor, "wb", closefd=False) as file:
         file.write(content)
     # Commands warn of a key that others can read.

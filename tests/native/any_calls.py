@@ -7,7 +7,7 @@ from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from random import Random
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 
 import core
 from crc32c import crc32c
@@ -144,7 +144,8 @@ def read_anything(random, database):
 
 def unseal_anything(random, database):
     """Fuzz the opening of values, as a corrupt database would return them."""
-    keys, secret = os.memfd_create("keys"), random.randbytes(16)
+    with TemporaryFile() as file:
+        keys, secret = os.dup(file.fileno()), random.randbytes(16)
     os.write(keys, secret)
     database.use_key_files(-1, keys)
     document_id = bytes(16)

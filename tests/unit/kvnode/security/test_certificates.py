@@ -202,7 +202,7 @@ def test_secrets_never_appear_in_reprs_or_errors(tmp_path, settings):
 def test_private_key_is_not_written_to_the_temporary_directory(monkeypatch, tmp_path, has_memfd):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     if not has_memfd:
-        monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.setattr("ctypes.CDLL", lambda *_, **__: object())
     os.utime(tmp_path, (0, 0))
     client_context(OURS, A1)
     assert tmp_path.stat().st_mtime == 0

@@ -51,6 +51,12 @@ EXEMPTIONS: Final = {
         "So does a link that is too congested to deliver a delete within 60 % of its remaining "
         "time.",
     ),
+    "cut_off_repeat": Exemption(
+        "a resent take gets a plain 410 from a cut-off node that has another request's tombstone",
+        "reference/http.md",
+        "A node that reaches no majority, and has the tombstone of another request, responds to a "
+        "resent take with a plain 410.",
+    ),
     "weak_write": Exemption(
         "a value loses to a later generation of its key while no majority has it",
         "reference/consistency.md",

@@ -168,7 +168,7 @@ class DiskWatch:
         self.ahead_since_s = {}
         #: When faults started or ended, in order.
         self.faults_s = []
-        #: The deletes whose machine was cut off from most of the replicas when they started.
+        #: The deletes and takes whose machine was cut off from most replicas when they started.
         self.started_cut_off = set()
         #: The id and the timestamp of each erasure that has reported replicas as unread.
         self.unread_erasures = set()

@@ -16,6 +16,7 @@ from kvnode.model.generations import propose_successor
 from kvnode.model.record import Record
 from kvnode.replica.orphan_traces import OrphanTraces
 from kvnode.replica.reservations import TakeReservations
+from kvnode.rpc.operations import Op
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, record_key
 from kvnode.topology.settings import LifecycleSettings
@@ -23,6 +24,7 @@ from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import USUAL
 from tests.simulation.run import simulated
+from tests.simulation.support.interception import intercept
 from tests.simulation.support.takes import secret
 
 _REUSING = replace(USUAL, reuses_deleted_keys=True)
@@ -75,6 +77,23 @@ async def test_nonce_of_another_put_is_no_repeat(cluster):
     await _put(cluster, "a1", "first", _PUT)
     with pytest.raises(IdempotencyKeyReused):
         await _put(cluster, "a2", "other content", _PUT)
+
+
+@simulated(seeds=3)
+async def test_repeat_is_recognised_although_it_first_meets_a_delete_that_missed_the_take(cluster):
+    # The repair after the start would spread the tombstone.
+    await asyncio.sleep(10.0)
+    document_id = await secret(cluster)
+    first, second, _ = cluster.owners(document_id)
+    is_apart = True
+    for op in (Op.MERGE, Op.RESERVE, Op.CONSUME):
+        intercept(cluster, first, op, lambda send, _: is_apart or send())
+        intercept(cluster, second, op, lambda send, peer: peer == first or send())
+    await cluster.delete(first, document_id, write=1)
+    await cluster.take(second, document_id, nonce=_TAKE)
+    is_apart = False
+    with pytest.raises(TakeRepeated):
+        await cluster.take(first, document_id, nonce=_TAKE)
 
 
 @simulated()

@@ -17,6 +17,7 @@ from math import inf
 from docservice.outcomes import CreateSuccess, DocumentDeleted, TakeRepeated
 from kvnode.errors import StoreError
 from kvnode.model.endings import TRACES_MAX, Cause
+from kvnode.topology.ids import is_derived_from_key
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
 
 
@@ -140,8 +141,18 @@ def _unrecognised_repeats(take, operations, evidence):
                 _must_meet(repeat, take, evidence)
                 and _count_traces_since(first, repeat, operations) <= TRACES_MAX
                 and not _has_result_of(first, repeat)
+                and not evidence.exempt(
+                    repeat.document_id, cut_off_repeat=_is_answered_alone(repeat, evidence)
+                )
             ):
                 yield Violation.of("I72", f"not recognised as a repeat of {first}", repeat)
+
+
+def _is_answered_alone(repeat, evidence):
+    """Whether a cut-off node has reported a tombstone that no later document can follow."""
+    is_deleted = isinstance(repeat.answer, DocumentDeleted)
+    is_final = is_deleted and not is_derived_from_key(repeat.document_id)
+    return is_final and repeat in evidence.started_cut_off
 
 
 def _count_traces_since(first, repeat, operations):

@@ -190,9 +190,9 @@ class Host:
 
 @pytest.fixture
 def host():
-    if subprocess.run(
-        [*STELE, "--help"], capture_output=True, check=False, cwd="/", **AS_SERVICE
-    ).returncode:
+    try:
+        subprocess.run([*STELE, "--help"], capture_output=True, check=True, cwd="/", **AS_SERVICE)
+    except (PermissionError, subprocess.CalledProcessError):
         pytest.skip("other users cannot run this checkout")
     port_base, claims = claim_ports(1)
     # pytest's directories are closed to other users.

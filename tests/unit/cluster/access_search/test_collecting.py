@@ -2,6 +2,8 @@
 
 import tracemalloc
 from contextlib import ExitStack
+from functools import partial
+from tempfile import SpooledTemporaryFile as Spooled
 
 import pytest
 
@@ -37,4 +39,7 @@ def test_memory_does_not_grow_with_the_matches_the_links_or_the_gaps(monkeypatch
     monkeypatch.setattr("cluster.sorting._BATCH_BYTES", 200_000)
     monkeypatch.setattr("cluster.sorting._BLOCK_BYTES", 4000)
     monkeypatch.setattr("cluster.sorting._RUNS_PER_LEVEL_MAX", 4)
+    # Each level of the sort has a file, whose default buffer is 128 KiB from Python 3.14 on.
+    monkeypatch.setattr("cluster.spool.SpooledTemporaryFile", partial(Spooled, buffering=4096))
+    peak_bytes(500)  # The first search also loads modules.
     assert peak_bytes(5000) < 1.5 * peak_bytes(500)

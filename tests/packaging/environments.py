@@ -1,11 +1,15 @@
 """Virtual environments with an installed ``stele``, and a cluster that it runs."""
 
 import json
+import shutil
+import subprocess
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 
 from scripts.package import PIP, run
 from scripts.stage.cluster import LocalCluster
+from tests.support.tools import skip_or_fail
 
 QUICK = '[storage]\nballast_bytes = 0\nfsync = "os"\n'
 #: Writes and reads a document by each of the client's names.
@@ -25,6 +29,22 @@ with Client(sys.argv[1]) as documents:
         assert type(error) is NotFound
         print(stele.__version__, error.code)
 """
+
+
+def find_python(version, to):
+    """Find an installed Python, or have micromamba install it into a directory."""
+    installed = shutil.which(f"python{version}")
+    # The executable may be a shim for a version that is not installed.
+    if installed and _succeeds(installed, "-c", ""):
+        return Path(installed)
+    create = ("create", "--yes", "--quiet", "--prefix", str(to), "--channel", "conda-forge")
+    if shutil.which("micromamba") and _succeeds("micromamba", *create, f"python={version}"):
+        return to / "bin" / "python"
+    return skip_or_fail(f"neither Python {version} nor micromamba is installed")
+
+
+def _succeeds(*command):
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 class Environment:

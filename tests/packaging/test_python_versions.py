@@ -4,8 +4,6 @@ Between some of them the version of LevelDB changes.
 """
 
 import json
-import shutil
-import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -15,30 +13,13 @@ import pytest
 from kvnode.native import NO_CORE_WARNING
 from scripts.package import build_wheels, copy_tree, pythons, run
 from scripts.stage.cluster import LocalCluster
-from tests.packaging.environments import PROGRAM, QUICK, Environment, InstalledCluster
+from tests.packaging.environments import PROGRAM, QUICK, Environment, InstalledCluster, find_python
 from tests.support.pages import example_of_readme
-from tests.support.tools import skip_or_fail
 
 #: These tests download each Python, and Stele's dependencies for it.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 #: Nodes cannot use this version, because plyvel has no build for it.
 NEWEST = "3.15"
-
-
-def find(version, to):
-    """Find an installed Python, or have micromamba install it into a directory."""
-    installed = shutil.which(f"python{version}")
-    # The executable may be a shim for a version that is not installed.
-    if installed and _succeeds(installed, "-c", ""):
-        return Path(installed)
-    create = ("create", "--yes", "--quiet", "--prefix", str(to), "--channel", "conda-forge")
-    if shutil.which("micromamba") and _succeeds("micromamba", *create, f"python={version}"):
-        return to / "bin" / "python"
-    return skip_or_fail(f"neither Python {version} nor micromamba is installed")
-
-
-def _succeeds(*command):
-    return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 @pytest.mark.parametrize("version", pythons())
@@ -48,7 +29,7 @@ def test_fresh_clone_serves_documents_on_each_supported_python_version(version, 
     The documents must survive a switch to this Python and back, because a system upgrade changes
     the Python and may be rolled back.
     """
-    python = find(version, tmp_path / "python")
+    python = find_python(version, tmp_path / "python")
     (tmp_path / "clone").mkdir()
     clone = copy_tree(tmp_path / "clone")
     cluster = InstalledCluster(tmp_path, config=QUICK)
@@ -82,7 +63,7 @@ def test_fresh_clone_serves_documents_on_each_supported_python_version(version, 
 
 
 def test_client_works_on_the_newest_python(tmp_path):
-    client = Environment(tmp_path, find(NEWEST, tmp_path / "python"))
+    client = Environment(tmp_path, find_python(NEWEST, tmp_path / "python"))
     for name in ("tree", "cluster"):
         (tmp_path / name).mkdir()
     wheels = build_wheels(copy_tree(tmp_path / "tree"), tmp_path, {"STELE_CORE_SOURCES": "none"})

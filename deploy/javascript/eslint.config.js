@@ -8,7 +8,11 @@ export default defineConfig([
   {
     // The client must run in Node and in browsers.
     languageOptions: { globals: globals["shared-node-browser"] },
-    rules: { "no-unused-vars": ["error", { ignoreRestSiblings: true }] },
+    rules: {
+      "no-unused-vars": ["error", { ignoreRestSiblings: true }],
+      // Programs tell a TypeError about an argument from one of fetch by its lack of a cause.
+      "preserve-caught-error": "off",
+    },
   },
   {
     // The policy gets the time and random numbers as arguments, and imports only types.

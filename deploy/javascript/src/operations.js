@@ -86,9 +86,7 @@ export function getOperation(name, index) {
     return namedOperation("get", name, "invalid-query");
   } catch (error) {
     if (error instanceof SteleError) return error;
-    throw new TypeError(`names[${index}]: ${/** @type {Error} */ (error).message}`, {
-      cause: error,
-    });
+    throw new TypeError(`names[${index}]: ${/** @type {Error} */ (error).message}`);
   }
 }
 
@@ -126,9 +124,7 @@ export function bulkOperation(given, index) {
     return { ...options, ...namedOperation(op, name, "invalid-document") };
   } catch (error) {
     if (error instanceof SteleError) return error;
-    throw new TypeError(`operations[${index}]: ${/** @type {Error} */ (error).message}`, {
-      cause: error,
-    });
+    throw new TypeError(`operations[${index}]: ${/** @type {Error} */ (error).message}`);
   }
 }
 

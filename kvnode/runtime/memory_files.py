@@ -1,6 +1,5 @@
 """Passes private keys to code that reads only files, without writing them to a disk."""
 
-import ctypes
 import errno
 import os
 import sys
@@ -19,6 +18,8 @@ def create_memory_file() -> int:
 
     It calls memfd_create(2) itself, because portable builds of Python lack ``os.memfd_create``.
     """
+    import ctypes  # noqa: PLC0415 (it is slow to load, and most commands create no such file)
+
     library = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
     create = getattr(library, "memfd_create", None)
     descriptor: int = -1 if create is None else create(b"stele-key", _MFD_CLOEXEC)

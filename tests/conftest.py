@@ -31,7 +31,11 @@ os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PAT
 
 # aiohttp reads the certificates of all authorities as it is imported, and so each process takes
 # 50 ms longer to start. The tests know only authorities of their own.
-os.environ |= {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": os.devnull}
+_CERTIFICATE_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
+for _name in _CERTIFICATE_VARIABLES:
+    # A variable keeps the user's value, because workers inherit the hidden one.
+    os.environ.setdefault(f"USERS_{_name}", os.environ.get(_name, ""))
+    os.environ[_name] = os.devnull
 
 # A busy machine must not fail a property, so nothing limits the time of an example.
 _UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -50,9 +54,12 @@ _FORKING = pytest.StashKey[Forking]()
 
 @pytest.fixture
 def system_certificates(monkeypatch):
-    """Restore the public authorities, for a program that downloads or rejects an empty list."""
-    monkeypatch.delenv("SSL_CERT_FILE")
-    monkeypatch.delenv("SSL_CERT_DIR")
+    """Restore the user's authorities, for a program that downloads or rejects an empty list."""
+    for name in _CERTIFICATE_VARIABLES:
+        if value := os.environ[f"USERS_{name}"]:
+            monkeypatch.setenv(name, value)
+        else:
+            monkeypatch.delenv(name)
 
 
 def _is_quick_run(config):

@@ -1,7 +1,6 @@
 """One line installs Stele from a git URL and starts a node, as docs/reference/build.md shows."""
 
 import shutil
-import ssl
 import subprocess
 
 import pytest
@@ -13,6 +12,7 @@ from tests.support.tutorial import ISOLATED, bash
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.needs("uvx")]
 
 
+@pytest.mark.usefixtures("system_certificates")
 def test_uvx_starts_a_node_that_stores_and_returns_a_secret(tmp_path, tmp_path_factory):
     probe = [*ISOLATED, "ip", "link", "set", "lo", "up"]
     if not shutil.which("unshare") or subprocess.run(probe, check=False).returncode:
@@ -22,9 +22,6 @@ def test_uvx_starts_a_node_that_stores_and_returns_a_secret(tmp_path, tmp_path_f
     line = serve.code.strip().replace("git+URL", f"git+file://{tree}")
     # The installation needs the network, and the fixed ports need a namespace without it.
     install = [
-        # The tests hide the system's certificates from their processes.
-        "unset SSL_CERT_DIR",
-        f"export SSL_CERT_FILE={ssl.get_default_verify_paths().openssl_cafile}",
         f"export UV_CACHE_DIR={cache}",
         line.replace("stele serve", "stele --version"),
     ]

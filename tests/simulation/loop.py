@@ -235,8 +235,9 @@ class SimLoop(asyncio.BaseEventLoop):
         if not isinstance(sys.exception(), GeneratorExit):
             super()._check_closed()
 
-    def _call_soon(self, callback, args, context):
-        """Schedule a callback for the base class, which uses this method in a few places."""
+    def call_soon_threadsafe(self, callback, *args, context=None):
+        """Schedule the closing of a dropped generator. No other thread may call this."""
+        assert get_ident() == self._thread_id, "a thread escaped the simulation"
         return self.call_soon(callback, *args, context=context)
 
     def _asyncgen_finalizer_hook(self, agen):
@@ -372,10 +373,6 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def remove_reader(self, fd):
         """Do nothing, because ``add_reader`` registers nothing."""
-
-    def _write_to_self(self):
-        # A real loop is woken here by ``call_soon_threadsafe``; this one never sleeps.
-        assert get_ident() == self._thread_id, "a thread escaped the simulation"
 
 
 def _is_unheard(found):

@@ -268,3 +268,21 @@ def test_only_an_abandoned_coroutine_may_use_a_closed_loop(schedule):
     coroutine.close()
     with pytest.raises(RuntimeError, match="closed"):
         schedule(loop, pytest.fail)
+
+
+def test_generator_that_is_dropped_during_a_run_is_closed():
+    """Regression: Python 3.14 scheduled that with a handle of its own, which had no owner."""
+    closed = []
+
+    async def pages():
+        try:
+            yield
+        finally:
+            closed.append(True)
+
+    async def main():
+        await anext(pages())
+        await asyncio.sleep(1)
+
+    _run(main())
+    assert closed

@@ -84,6 +84,9 @@ async def test_browser_client_works_cross_origin_with_a_token():
 
 
 PROGRAMS = Path(__file__).parent / "generated"
+#: The generated Go client imports this module. Debian's copy spares the test a download.
+VALIDATOR = "gopkg.in/validator.v2"
+VALIDATOR_SOURCE = Path("/usr/share/gocode/src", VALIDATOR)
 #: What a client needs, the program that uses it, and how both are made and run.
 CLIENTS = {
     "typescript": (
@@ -107,9 +110,17 @@ CLIENTS = {
         "--parameter-name-mappings r=reads --additional-properties "
         "packageName=stele,withGoMod=false,useOneOfDiscriminatorLookup=true",
         "go mod init stele.test",
+        f"go mod edit -require={VALIDATOR}@v2.0.1 -replace={VALIDATOR}=./validator",
         "go run use.go URL",
     ),
 }
+
+
+def copy_validator(directory):
+    if not VALIDATOR_SOURCE.is_dir():
+        pytest.skip("not installed: golang-gopkg-validator.v2-dev")
+    shutil.copytree(VALIDATOR_SOURCE, directory / "validator")
+    (directory / "validator" / "go.mod").write_text(f"module {VALIDATOR}\n")
 
 
 def python_of(generator):
@@ -125,6 +136,8 @@ async def test_client_generated_from_the_openapi_document_works(served, tmp_path
     found = {tool: shutil.which(tool) for tool in tools}
     if None in found.values():
         pytest.skip(f"not installed: {[tool for tool, path in found.items() if path is None]}")
+    if language == "go":
+        copy_validator(tmp_path)
     spec = await served.call("GET", "/openapi.json")
     (tmp_path / "openapi.json").write_bytes(spec.body)
     shutil.copy(PROGRAMS / program, tmp_path)

@@ -6,7 +6,7 @@ from itertools import filterfalse
 from docservice.operations import elections, subject_documents
 from kvnode.model import subject_lookup
 from kvnode.replica import subject_listing
-from tests.simulation.ablations import collect_tests, instead
+from tests.simulation.ablations import collect_tests, first_failing, instead
 from tests.simulation.support import client_calls
 
 races = collect_tests("tests/simulation/test_preferred_elections.py")
@@ -33,7 +33,7 @@ def create_fails_without_a_majority(_):
 
 
 _ONLY_COPY = partial(subjects.test_is_incomplete_while_the_only_copy_is_unreachable, 0)
-_ONE_TOMBSTONE = partial(subjects.test_delete_on_a_single_replica_counts, 0)
+_ONE_TOMBSTONE = first_failing(subjects.test_delete_on_a_single_replica_counts)
 _EARLIER_PAGE = partial(subjects.test_last_page_reports_what_an_earlier_page_has_missed, 0)
 _SHARED_PREFIX = partial(subjects.test_subjects_that_share_an_index_prefix_stay_apart, 0)
 

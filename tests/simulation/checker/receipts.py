@@ -28,6 +28,7 @@ from math import inf
 import msgspec
 
 from kvnode.model.attributes import StoredAttributes
+from kvnode.model.endings import decode_traces, encode_traces
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create, Tombstone
 from kvnode.rpc.operations import Op
@@ -566,6 +567,9 @@ class ReceiptWatch:
     def _is_copy(self, name, value, document):
         """Whether a value with a document's trace counts, and is not from a later create of it."""
         created = document.create.created_at_ms.to_bytes(8, "big")
+        # A key's later documents inherit the trace of this one's put, which has that time too.
+        for inherited in decode_traces(document.create.traces):
+            value = value.replace(encode_traces([inherited]), b"")
         is_restored = document.traces[0] in self._restored.get(name, b"")
         is_copy = created in value or len(self._origins(document.create)) == 1
         exempt = self._cluster.watch.exempt

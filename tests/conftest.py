@@ -33,7 +33,7 @@ os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PAT
 # 50 ms longer to start. The tests know only authorities of their own.
 _CERTIFICATE_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 for _name in _CERTIFICATE_VARIABLES:
-    # A variable keeps the user's value, because workers inherit the hidden one.
+    # Save the user's value in the environment, because workers start after it is replaced.
     os.environ.setdefault(f"USERS_{_name}", os.environ.get(_name, ""))
     os.environ[_name] = os.devnull
 

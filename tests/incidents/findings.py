@@ -530,8 +530,9 @@ def regions_that_declared_each_other_gone(site):
     site.start("b1")
     site.wait(lambda: "notified: b1" not in site.try_stele("region", "gone", "a", "--yes")[1])
     site.start("a1")
-    back = commands_in(site.advice("regions-gone"))[0]
-    for region in "ab":
-        site.follow(back.replace(" back a", f" back {region}"), exit_code=None)
+    # The advice starts with b until a1 has learned that its own region is gone.
+    command, first = commands_in(site.advice("regions-gone"))[0].rsplit(" ", 1)
+    for region in (first, *{"a", "b"} - {first}):
+        site.follow(f"{command} {region}", exit_code=None)
     trust = commands_in(site.advice("copies-doubted"))[-1]
     site.follow(commands_in(site.follow(trust, exit_code=1))[0])

@@ -21,6 +21,9 @@ from scripts.stage.releases import LAST_RELEASE
 from tests.support.project import ROOT
 from tests.support.tools import require
 
+# These tests take longest and mostly wait, so they must not queue behind those of other files.
+pytestmark = pytest.mark.xdist_group("scripts")
+
 TIMEOUT_S = 1800
 #: Each script's arguments, a text in its output, and the programs that it needs.
 SMALLEST_RUNS = {

@@ -20,6 +20,8 @@ Rules
    has seen its delete, or a later generation.
 7. A take cannot put a document back. So it withholds only a document that its client may have seen
    deleted, and not one that was created after that.
+8. Unlike a delete, the expiry of a key's first document does not end its rivals. A take returns a
+   rival that outlasts it. A read cannot tell which of the two wins until all replicas respond.
 """
 
 from enum import Enum, auto
@@ -63,6 +65,14 @@ class Verdict(Enum):
 START, MINORITY, QUORUM, NOT_LOST, WRITE, TAKEN = Stage
 SERVE, DELETED, ABSENT, READ_MORE, CHECK_LOSS = Verdict
 _ACTIVE: Final = Status.ACTIVE
+#: The verdicts on a live rival of a document that the client has seen expire (rule 8).
+_OUTLASTING_RIVAL_VERDICTS: Final = {
+    MINORITY: READ_MORE,
+    QUORUM: CHECK_LOSS,
+    NOT_LOST: READ_MORE,
+    WRITE: CHECK_LOSS,
+    TAKEN: SERVE,
+}
 
 
 def judge(
@@ -87,7 +97,11 @@ def judge(
     if stage is START:
         return _judge_delete_alone(entry, slowest_now_ms, is_final=not (has_key or may_be_purged))
     if record and record.create and (not has_key or _is_covered(record.create, entry)):
-        return _judge_hidden(entry, record, stage, clock_skew_ms, has_key)
+        return (
+            _OUTLASTING_RIVAL_VERDICTS[stage]
+            if has_key and _outlasts_expiry(record, entry, now_ms)
+            else _judge_hidden(entry, record, stage, clock_skew_ms, has_key)
+        )
     verdict = _judge_record(record, stage, now_ms, has_key)
     return DELETED if verdict is ABSENT and not may_be_purged else verdict
 
@@ -131,6 +145,11 @@ def _judge_hidden(
         return READ_MORE
     lacks_delete = record.tombstone is None and not record.has_expired(entry.observed_before_ms)
     return CHECK_LOSS if lacks_delete and stage is QUORUM else DELETED
+
+
+def _outlasts_expiry(record: Record, entry: SessionEntry, now_ms: int) -> bool:
+    """Return whether a document is live, both now and at the expiry that the client has seen."""
+    return entry.is_bare_expiry and record.status(max(now_ms, entry.id_reuse_cutoff_ms)) is _ACTIVE
 
 
 def _is_older(record: Record | None, entry: SessionEntry, stage: Stage) -> bool:

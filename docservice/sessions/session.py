@@ -24,6 +24,9 @@ Rules
    ids that the client knows, never the ids under which a tenant's documents are stored.
 5. An entry is dropped if the cluster has lost its state (``docservice.sessions.loss``).
 6. A client may use one session for several tenants, because their document ids differ.
+7. An expiry is listed as a deletion. A key's first document leaves no tombstone when it expires, so
+   a rival can outlast it. Such an entry has a mark in place of its checksum prefix, which older
+   nodes ignore and pass on.
 
 A token is the base64 encoding of MAGIC, one fixed-size row per entry (newest first), and an HMAC
 tag. The total size is always a multiple of three, so the base64 text needs no padding. A row can be
@@ -64,6 +67,8 @@ _CREATION_TIME_LIMIT_MS: Final = 1 << 48
 _ENCODED_ENTRIES_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_STRUCT.size
 #: How many bytes of older entries can be kept when a new entry is added.
 _OLDER_ENTRIES_BYTES_MAX: Final = _ENCODED_ENTRIES_BYTES_MAX - _ENTRY_STRUCT.size
+#: The checksum prefix of a deletion's entry if generation 0 has expired without a tombstone.
+_BARE_EXPIRY_MARK: Final = b"\0\0\1"
 
 
 class InvalidToken(Exception):
@@ -108,6 +113,11 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
             self.created_at_ms, self.checksum_prefix, self.region, self.generation
         )
 
+    @property
+    def is_bare_expiry(self) -> bool:
+        """Whether the document has expired at the cutoff, and has left no tombstone (rule 7)."""
+        return self.deleted and self.checksum_prefix == _BARE_EXPIRY_MARK
+
     def ended_before(self, created_at_ms: int) -> bool:
         """Return whether a document of this time has started the key's generations again."""
         return created_at_ms > max(self.id_reuse_cutoff_ms, self.created_at_ms)
@@ -150,6 +160,8 @@ def entry_for_deleted_document(
     else:
         until_ms = max(record.expires_at_ms, record.created_at_ms)
         until_ms += retention_ms if generation else 0
+    if not generation and tombstone is None and record.has_expired(now_ms):
+        return SessionEntry(True, region, observed_at_s, until_ms, 0, _BARE_EXPIRY_MARK)
     if not (generation or (tombstone is document)):
         return SessionEntry(True, region, observed_at_s, until_ms)
     return SessionEntry(
@@ -178,6 +190,7 @@ def merge_entries(a: SessionEntry, b: SessionEntry) -> SessionEntry:
             b,
             key=lambda entry: (
                 -entry.id_reuse_cutoff_ms,
+                entry.is_bare_expiry,
                 *_newest_first_sort_key(entry),
                 entry.created_at_ms,
             ),

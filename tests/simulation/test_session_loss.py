@@ -14,6 +14,7 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.run import simulated
 from tests.simulation.support.elections import Key
+from tests.simulation.support.regions import TWO, A, B
 
 KEY = "code/ann"
 REUSING = Conditions(reuses_deleted_keys=True)
@@ -93,3 +94,40 @@ async def test_take_that_erases_a_document_without_returning_it_has_an_unknown_o
     await asyncio.sleep(10)
     with pytest.raises(WriteTimeout, match="has erased a document"):
         await cluster.take("a2", id_of_key(KEY), session=session)
+
+
+async def session_that_saw_a_rival_expire(cluster, order=("b1", "a1")):
+    """Set a key in two regions that are cut apart. Only the value in region a has a TTL."""
+    quorums, session = object_quorums(cluster.settings), SimSession()
+    await caught_up(cluster)
+    cluster.loop.network.partition((*A, DOCS), B)
+    for via in order:
+        # This is longer than the clocks differ, so the first value wins.
+        await asyncio.sleep(7)
+        await cluster.put(via, KEY, f"from {via}", quorums, ttl_s=20 if via in A else None)
+    await asyncio.sleep(21)
+    with pytest.raises(KeyNotFound):
+        await cluster.get("a1", KEY, quorums, session=session)
+    return quorums, session
+
+
+@pytest.mark.parametrize("order", [("b1", "a1"), ("a1", "b1")], ids="-".join)
+@simulated(TWO, seeds=1)
+async def test_session_does_not_report_a_value_as_expired_because_its_rival_has(cluster, order):
+    quorums, session = await session_that_saw_a_rival_expire(cluster, order)
+    with pytest.raises(SessionUnreachable):
+        await cluster.get("b1", KEY, quorums, session=session)
+    await cluster.heal()
+    await asyncio.sleep(10)
+    key = Key(cluster, KEY)
+    for via in ("b1", "a1"):
+        assert await key.get(via, quorums, session=session) == await key.get(via, quorums)
+
+
+@simulated(TWO, seeds=1)
+async def test_take_returns_a_value_although_its_session_saw_a_rival_expire(cluster):
+    _, session = await session_that_saw_a_rival_expire(cluster)
+    await cluster.heal()
+    await asyncio.sleep(10)
+    taken = await cluster.take("b1", id_of_key(KEY), session=session)
+    assert taken.stored_document.content == b"from b1"

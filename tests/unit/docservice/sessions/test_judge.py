@@ -196,6 +196,31 @@ def test_take_withholds_the_named_document_however_late_a_fast_clock_has_dated_i
     assert judge(entry, ahead, Stage.TAKEN, NOW_MS, SKEW_MS, has_key=True) is Verdict.DELETED
 
 
+@pytest.mark.parametrize(
+    ("record", "verdicts"),
+    [
+        (live(0, 10_000, 52_000), "R D D L D"),
+        (live(0, 9000, 51_000), "R D D L D"),
+        (deleted(live(0, 9000), 20_000), "R D D L D"),
+        (live(0, 9000), "R L R L S"),
+        (live(0, 11_000, 52_001), "R L R L S"),
+        (live(0, 53_000), "S S S S S"),
+    ],
+)
+def test_expiry_of_a_first_document_hides_no_rival_that_outlasts_it(record, verdicts):
+    """The judge's clock is behind the one that has shown the expiry."""
+    seen = entry_for_deleted_document(live(0, 10_000, 52_000), now_ms=52_000, **TERMS)
+    stages = Stage.MINORITY, Stage.QUORUM, Stage.NOT_LOST, Stage.WRITE, Stage.TAKEN
+    found = [judge(seen, record, stage, NOW_MS, SKEW_MS, has_key=True) for stage in stages]
+    assert found == [VERDICTS[letter] for letter in verdicts.split()]
+
+
+def test_entry_for_a_hidden_live_document_is_no_expiry():
+    """A read notes the record that its session's delete has hidden, and must keep hiding rivals."""
+    seen = entry_for_deleted_document(live(0, 10_000, 400_000), now_ms=NOW_MS, **TERMS)
+    assert judge(seen, live(0, 9000), Stage.TAKEN, NOW_MS, SKEW_MS, has_key=True) is Verdict.DELETED
+
+
 @pytest.mark.skipif(native.core is None, reason="needs the native core")
 @pytest.mark.parametrize("has_key", [True, False])
 def test_native_core_accepts_only_documents_that_the_judge_serves(has_key):

@@ -156,6 +156,16 @@ def test_merged_session_entry_hides_a_deleted_document_if_either_entry_did(delet
     assert hides(merge_entries(*known), create) == any(hides(each, create) for each in known)
 
 
+@given(st.integers(0, 3), st.integers(0, 3))
+def test_delete_wins_over_an_expiry_with_the_same_cutoff(expiry_seen_s, delete_seen_s):
+    expired = Record(Create(b"", 1000, 5000, bytes(32)))
+    expiry = gone(expired, now_ms=5000 + 1000 * expiry_seen_s)
+    delete = SessionEntry(True, expiry.region, 5 + delete_seen_s, 5000)
+    carried = TOKENS.read(TOKENS.write(session_of([(bytes(16), expiry)])))
+    assert carried.get_document_entry(bytes(16)).is_bare_expiry
+    assert merge_entries(expiry, delete) == merge_entries(delete, expiry) == delete
+
+
 @given(knowns, knowns)
 def test_session_merge_is_commutative_and_idempotent(a, b):
     """Two devices of one client may send their tokens in any order."""

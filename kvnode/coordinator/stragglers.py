@@ -15,6 +15,8 @@ Rules
    step aside, and is waited for in the same way.
 4. A replica that still sends anything is not paused, so only its link can be slow. The wait for it
    goes on until it has been silent for as long, or the request is short of time.
+5. The coordinator's own pause is not a replica's silence. The tombstone may still be in this
+   process's output buffer, and the replica has then noticed nothing.
 """
 
 from collections.abc import Callable, Collection, Iterable, Set
@@ -59,10 +61,14 @@ def ask_to_step_aside(
 
 
 def silent_from_s(context: CoordinatorContext, nodes: Iterable[NodeId]) -> float:
-    """Return when all these replicas will count as unresponsive, unless they send more (rule 4)."""
+    """Return when all these replicas will count as unresponsive, unless they send more.
+
+    See rules 4 and 5.
+    """
     links = filter(None, map(context.peers.usable_links.get, nodes))
     heard_s = (link.last_received_at_s for link in links if _can_step_aside(link))
-    return max(heard_s, default=-inf) + PROBE_TIMEOUT_S
+    resumed_s = context.clock.monotonic_s() - context.replica.states.pauses.time_since_pause_s()
+    return max((max(at_s, resumed_s) for at_s in heard_s), default=-inf) + PROBE_TIMEOUT_S
 
 
 def _can_step_aside(link: Connection) -> bool:
@@ -98,6 +104,6 @@ async def wait_for_stragglers(
     await waiter.until(lambda: not awaited(), min(halfway_s, now_s() + STRAGGLING_AFTER_S))
     if stragglers := awaited():
         ask_to_step_aside(context, stragglers, latest_s, on_aside)
-    while awaited() and now_s() < until_s:
+    await waiter.until(lambda: not awaited(), until_s)
+    while awaited() and now_s() < (until_s := min(latest_s, silent_from_s(context, awaited()))):
         await waiter.until(lambda: not awaited(), until_s)
-        until_s = min(latest_s, silent_from_s(context, awaited()))

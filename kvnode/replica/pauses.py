@@ -41,7 +41,7 @@ class PauseDetector:
         #: After this time, a read must call ``check_for_pause`` (rule 1).
         self.awake_until_s = -inf
         self._last_running_at_s = inf
-        self._reconnecting_until_s = -inf
+        self._resumed_at_s = self._reconnecting_until_s = -inf
         self._on_pause: list[Callable[[float], None]] = []
 
     def watch_for_pauses(self, on_pause: Callable[[float], None]) -> None:
@@ -57,10 +57,16 @@ class PauseDetector:
         paused_s, self._last_running_at_s = now_s - self._last_running_at_s, now_s
         self.awake_until_s = now_s + _AWAKE_FOR_S
         if paused_s >= PAUSE_MIN_S and self._on_pause:
+            self._resumed_at_s = now_s
             if paused_s >= SUSPECT_PEER_TIMEOUT_S:
                 self._reconnecting_until_s = now_s + RECONNECT_WINDOW_S
             for on_pause in self._on_pause:
                 on_pause(paused_s)
+
+    def time_since_pause_s(self) -> float:
+        """Return how long this process has run since its last pause, or infinity without one."""
+        self.check_for_pause()
+        return self._last_running_at_s - self._resumed_at_s
 
     def is_reconnecting(self) -> bool:
         """Return whether peers may be unreachable only because they dropped this paused node."""

@@ -15,6 +15,7 @@ from kvnode.rpc import transport
 from kvnode.rpc.handshake import HEDGING_FEATURE, STEP_ASIDE_FEATURE
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.slow_peers import WINDOW_S
+from kvnode.topology.settings import RegionSettings
 from tests.simulation.catching_up import caught_up
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
@@ -29,6 +30,7 @@ from tests.simulation.support.reads import answers_alone, read
 from tests.simulation.support.regions import A
 
 THREE = settings_of(partitions=1)
+UNSHIPPED = RegionSettings(ship_interval_s=1000.0)
 #: A request that waits for no sick node is this quick.
 QUICK_S = 0.15
 
@@ -198,6 +200,26 @@ async def test_delete_waits_for_a_slow_link_that_still_delivers(cluster):
         await cluster.create("a3", f"a sign of life {number}")
     await deleting
     await assert_deleted_everywhere(cluster, document_id)
+
+
+@pytest.mark.parametrize(("behind", "ending"), [("a3", "delete"), ("a3", "take"), ("b3", "take")])
+@simulated(settings_of(regions="ab", partitions=1, between=UNSHIPPED), seeds=1)
+async def test_coordinator_does_not_count_its_own_pause_as_silence(cluster, behind, ending):
+    """A paused process sends nothing from its buffers, for which a cut link stands in."""
+    document_id = (await cluster.create("a1", "secret", write=3, each_region=True)).document_id
+    await caught_up(cluster)
+    network = cluster.loop.network
+    network.cut("a1", behind)
+    ended = asyncio.ensure_future(getattr(cluster, ending)("a1", document_id))
+    await asyncio.sleep(0.1)
+    cluster.pause("a1")
+    await asyncio.sleep(1)
+    network.latency_s["a1", behind] = 0.1, 0.1
+    network.heal_all()
+    cluster.resume("a1")
+    await ended
+    with pytest.raises(DocumentDeleted):
+        await cluster.read(behind, document_id)
 
 
 @simulated(THREE)

@@ -10,6 +10,7 @@ from kvnode.model.secrets import SecretReport
 from kvnode.replica import reservations
 from kvnode.replica.contenders import Contenders
 from kvnode.replica.partition_states import PartitionStates
+from kvnode.replica.pauses import PauseDetector
 from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import TakeReservations
 from kvnode.replica.spare_votes import SpareVotes
@@ -91,6 +92,17 @@ def long_commits_not_noticed(patch):
 def slow_link_counts_as_a_pause(context, nodes):
     """A delete gives up on a replica that is running, and so notices nothing."""
     return -inf
+
+
+@instead(
+    PauseDetector,
+    "time_since_pause_s",
+    "DID NOT RAISE",
+    partial(tests.test_coordinator_does_not_count_its_own_pause_as_silence, 0, "a3", "delete"),
+)
+def own_pause_counts_as_silence(self):
+    """A delete that resumes gives up on a replica to which it has yet to send the tombstone."""
+    return inf
 
 
 # It promises no vote that it cannot cast.

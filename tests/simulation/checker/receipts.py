@@ -367,11 +367,14 @@ class ReceiptWatch:
             stored = watch.stored_s.get(document_id, ())
             known = [part for part in stored if isinstance(part, Create)]
             known += [op.answer.stored_document for op in requests if op.acknowledged]
-            own = [create for create in known if create.content.decode() == content]
-            if document_id and (since_s := self._erasable_since_s(requests, own)) < inf:
-                if document_id not in unstored:
-                    unstored[document_id] = self._erased_on_arrival(document_id, known)
-                own += [one for one in unstored[document_id] if one.content.decode() == content]
+            if not (document_id and self.orders):
+                continue
+            if document_id not in unstored:
+                unstored[document_id] = self._erased_on_arrival(document_id, known)
+            # An order may cover a first attempt, and not its repeat.
+            attempts = *known, *unstored[document_id]
+            own = [create for create in attempts if create.content.decode() == content]
+            if (since_s := self._erasable_since_s(requests, own)) < inf:
                 rivals = [
                     rival.content.decode()
                     for rival in known

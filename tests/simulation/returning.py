@@ -127,20 +127,29 @@ class Returns(Trouble):
             told = [one for one in told if self._cluster.nodes[one].documents is not None]
             cut_off = self._chance.sample(others, self._chance.randint(0, len(others)))
             for_s, creates = self._chance.uniform(*_CUT_OFF_S), self._chance.randint(*_CREATES)
-            if happens and told:
-                tell_replaced(self._cluster, name, told[0])
-                await asyncio.sleep(_SPREADS_S)
+            if happens and told and await self._announce(name, told[0]):
                 self._hosts.append(FormerHost(self._cluster, name, values))
                 await self._come_back(self._hosts[-1], cut_off, for_s, creates)
 
+    def _stored_addresses(self, name):
+        """Return what each node's disk has of the announcements of a node's address."""
+        key = ACCESS_CONTROL_PREFIX + b"n" + name.encode()
+        return {one: node.disk.values.get(key, b"") for one, node in self._cluster.nodes.items()}
+
+    async def _announce(self, name, via):
+        """Return whether a new host's address has reached a disk, as ``stele replace`` requires."""
+        before = max(self._stored_addresses(name).values())
+        tell_replaced(self._cluster, name, via)
+        await asyncio.sleep(_SPREADS_S)
+        return max(self._stored_addresses(name).values()) != before
+
     async def _come_back(self, host, cut_off, for_s, creates):
         cluster, network = self._cluster, self._cluster.loop.network
-        key = ACCESS_CONTROL_PREFIX + b"n" + host.successor.encode()
-        disks = [node.disk for node in cluster.nodes.values()]
-        word = max(disk.values.get(key, b"") for disk in disks)
+        word = max(self._stored_addresses(host.successor).values())
 
         def unaware():
-            return [disk.name for disk in disks if disk.values.get(key, b"") != word]
+            stored = self._stored_addresses(host.successor)
+            return [name for name, address in stored.items() if address != word]
 
         cut_off = list(dict.fromkeys([*cut_off, *unaware()]))
         cluster.note(f"{host.name} is back, {for_s:.1f} s without {' '.join(cut_off) or 'anybody'}")

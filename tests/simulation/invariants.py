@@ -99,6 +99,8 @@ from tests.simulation.ports import START_MS
 #: The coordinator and the client's own process check deadlines every 50 ms, and a machine's clock
 #: drifts.
 BOUNDS = Bounds(copies=3, clock_error_s=WALL_AHEAD_S + 0.1, late_s=0.12, start_ms=START_MS)
+#: The time from a replica's response until its coordinator has committed the consequences.
+_RESPONSE_DELAY_MAX_S = 2.0
 
 
 class Commit(msgspec.Struct):
@@ -773,10 +775,19 @@ class DiskWatch:
             purged_meanwhile=target in self.purged.get(document_id, ())
             and faults[0][0] != "I23"
             and not self._purged_before(document_id, held_at_ms),
+            destroyed_copies=self._has_just_lost(target, document_id, old),
         ):
             for invariant, fault in faults:
                 what = f"{disk.name} dropped its hint {describe(old)}{fault}"
                 self._violated(invariant, what, document_id)
+
+    def _has_just_lost(self, name, document_id, record):
+        """Whether a fault may have destroyed a node's copy while its response was in flight."""
+        since_s = self._true_s() - _RESPONSE_DELAY_MAX_S
+        return record is not None and any(
+            machine == name and covers(readable(document_id, encoded), record)
+            for machine, encoded in self.atlas.records_destroyed_since(document_id, since_s)
+        )
 
     def _faults_of_dropped_hint(self, disk, key, before, changes):
         """Yield each invariant that the removal of a hint breaks, with the end of its message."""

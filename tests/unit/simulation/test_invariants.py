@@ -286,6 +286,23 @@ def purge_excuses_only_an_earlier_hint(disks, is_fault):
     disks.hint(None)
 
 
+@needs("destroyed_copies", or_breaks="I15")
+def destroyed_copy_excuses_only_a_hint_that_it_covered(disks, is_fault):
+    disks.store(VALUE)
+    disks.hint(DELETED if is_fault else VALUE)
+    destroy(disks, disks.a[1])
+    disks.hint(None)
+
+
+@needs("destroyed_copies", or_breaks="I15")
+def destroyed_copy_excuses_only_a_response_in_flight(disks, is_fault):
+    disks.store(VALUE)
+    disks.hint(VALUE)
+    destroy(disks, disks.a[1])
+    disks.now_s += 10 * is_fault
+    disks.hint(None)
+
+
 @needs("new_owner", or_breaks="I6")
 def new_owner_lacks_a_tombstone_only_until_it_is_filled(disks, is_fault):
     new, *others = disks.a

@@ -211,6 +211,28 @@ async def test_backup_includes_documents_stored_only_as_hints(cluster):
     assert taken.new_layer.doubtful != []
 
 
+@pytest.mark.parametrize("erase", [False, True])
+@pytest.mark.parametrize("ttl_s", [None, 1000])
+@simulated(settings_of(4, zones=4), seeds=1)
+async def test_hint_on_a_node_that_is_cut_off_undoes_no_delete(cluster, erase, ttl_s, tmp_path):
+    """All replicas agree with the backup, so no comparison loads the bucket of the tombstone."""
+    await cluster.lose("a1")
+    document_id = None
+    while not document_id or "a4" in cluster.owners(document_id):
+        document_id = (await cluster.create("a2", "hinted", ttl_s=ttl_s, write=3)).document_id
+    cluster.cut_off("a4")
+    cluster.nodes["a1"].start()
+    await asyncio.sleep(10)
+    await cluster.delete("a2", document_id, write=3, erase=erase)
+    await asyncio.sleep(10)
+    for _ in range(3):
+        taken = await backed_up(cluster, tmp_path)
+        line = states(tmp_path)[format_document_id(document_id)]
+        assert line.deleted_at_ms is not None, "the backup has undone the delete"
+        assert line.erased == erase
+        assert not taken.verdict.may_be_behind
+
+
 @simulated(TWO, seeds=2)
 async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster):
     """The backup command reaches both regions, but they can't reach each other."""

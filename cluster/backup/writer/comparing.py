@@ -196,7 +196,7 @@ class BackupComparison:
         for node, rows in hinted.items():
             ids = [row.id for row in rows if not working.has(row) or self._seems_missing(row.id)]
             with queries.catch_failure(node):
-                await self._back_up_newest_records(node, ids)
+                await self._back_up_newest_records(node, ids, are_hinted=True)
         await self._search_replicas_for_outdated()
         await self._back_up_recreated_keys()
 
@@ -327,18 +327,24 @@ class BackupComparison:
             self._listings[bucket, tree_range_digest(records)] = records
 
     async def _back_up_newest_records(
-        self, node: str, differing_ids: Sequence[bytes], alive_ms: int = 0
+        self,
+        node: str,
+        differing_ids: Sequence[bytes],
+        alive_ms: int = 0,
+        *,
+        are_hinted: bool = False,
     ) -> set[bytes]:
         """Fetch the newest state of these documents through ``node``, and add it to the backup.
 
         Returns the ids that no replica has any more, except lost documents. Raises NodeFailed.
         """
         absent: set[bytes] = set()
+        add = self.working.add_hinted if are_hinted else self.working.add
         async for ids, page in self._queries.fetch_merged(node, differing_ids, alive_ms):
             absent.update(page.absent_ids)
             self._lost_ids.update(page.lost_document_ids)
             for row in page.rows:
-                self.working.add(row)
+                add(row)
             resolved = {*page.absent_ids, *page.lost_document_ids, *(row.id for row in page.rows)}
             self._unresolved_partitions.update(map(self.working.partition_of, {*ids} - resolved))
         return absent

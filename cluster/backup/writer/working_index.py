@@ -16,6 +16,9 @@ Rules
    do, because it includes uncommitted writes, which the node could not list yet.
 5. A tombstone or a later generation gets an expiry bound if the index shows one
    (``cluster.backup.format.lifetimes``).
+6. Rule 1 sees only the buckets that are loaded. A stale replica's tree differs in the bucket with
+   the newer record, which loads it. A hint has no tree, and its node may reach no replica. So a new
+   record from a hint loads all buckets of its partition.
 """
 
 import struct
@@ -338,6 +341,15 @@ class WorkingIndex:
             self._note_outdated(row.id, line)
         else:
             self._accept(row, tree_range, line)
+
+    def add_hinted(self, row: BackupRow) -> None:
+        """Like ``add``, for a record that a hint has led to (rule 6)."""
+        if not self.has(row):
+            partition = self.partition_of(row.id)
+            for family in (EXPIRING, DELETED):
+                for number in self.digests[partition][family]:
+                    self.records(MerkleTreeRange(partition, family, number))
+        self.add(row)
 
     def is_created_after_delete(self, document_id: bytes, created_at_ms: int) -> bool:
         """Return whether a key's document of this time is later than the backup's tombstone."""

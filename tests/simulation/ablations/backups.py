@@ -207,3 +207,15 @@ def _back_up_during_a_stalled_delete():
 @instead(BackupReader, "_has_stalled_delete", "vouches for", _back_up_during_a_stalled_delete)
 def stalled_delete_ignored(*_):
     return False
+
+
+def _back_up_a_stale_hint():
+    with TemporaryDirectory() as directory:
+        test_backup.test_hint_on_a_node_that_is_cut_off_undoes_no_delete(
+            0, erase=True, ttl_s=None, tmp_path=Path(directory)
+        )
+
+
+@instead(working_index.WorkingIndex, "add_hinted", "has undone the delete", _back_up_a_stale_hint)
+def hint_is_not_compared_with_the_backups_tombstones(self, row):
+    self.add(row)

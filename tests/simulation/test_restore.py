@@ -17,11 +17,12 @@ from kvnode.store import WriteResult
 from kvnode.views.backup import RestoreResult
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.checker.workload import SHORT_LIVES, Workload
+from tests.simulation.clocks import YEAR_S, jump
 from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.convergence import differences
 from tests.simulation.run import each_seed, simulate, simulated
-from tests.simulation.support.backups import restore, send, taken
+from tests.simulation.support.backups import copy_disks, replace_disks, restore, send, taken
 from tests.simulation.support.lifecycle import PURGED_WITHIN_S, RETENTION_S, ending, holders, purged
 
 _HISTORY_S = 8.0
@@ -263,3 +264,19 @@ async def test_restore_brings_a_cluster_started_from_old_disk_snapshots_up_to_da
         assert backup.manifest.layers[-1].lost == 0
     assert not resurrected(cluster, {early.document_id: None})
     assert len(holders(cluster, late.document_id)) == 3
+
+
+@simulated(seeds=1)
+async def test_restore_onto_an_old_disk_erases_a_document_with_a_future_date(cluster):
+    """Only a key can have a later document than the one that its tombstone has erased."""
+    jump(cluster, YEAR_S)
+    await asyncio.sleep(10)
+    document_id = (await cluster.create("a1", "dated by a wrong clock", write=3)).document_id
+    jump(cluster, -YEAR_S)
+    await asyncio.sleep(10)
+    disks = copy_disks(cluster)
+    await cluster.take("a1", document_id)
+    backup = await taken(cluster)
+    await replace_disks(cluster, disks)
+    await restore(cluster, backup)
+    assert cluster.nodes["a1"].stored(document_id).create is None, "the erasure is undone"

@@ -12,7 +12,7 @@ from cluster.backup.nodes.queries import PartitionQueries
 from cluster.backup.writer import comparing, erasing, working_index
 from cluster.backup.writer.comparing import BackupComparison
 from kvnode.replica.records import RecordStore
-from kvnode.services.backup import reading
+from kvnode.services.backup import reading, restoring
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.backup.restoring import Restorer
@@ -23,6 +23,7 @@ test_backup = collect_tests("tests/simulation/test_backup.py")
 test_backup_forgetting = collect_tests("tests/simulation/test_backup_forgetting.py")
 test_backup_generations = collect_tests("tests/simulation/test_backup_generations.py")
 test_backup_secrets = collect_tests("tests/simulation/test_backup_secrets.py")
+test_restore = collect_tests("tests/simulation/test_restore.py")
 
 
 @instead(
@@ -219,3 +220,13 @@ def _back_up_a_stale_hint():
 @instead(working_index.WorkingIndex, "add_hinted", "has undone the delete", _back_up_a_stale_hint)
 def hint_is_not_compared_with_the_backups_tombstones(self, row):
     self.add(row)
+
+
+@instead(
+    restoring,
+    "is_derived_from_key",
+    "the erasure is undone",
+    partial(test_restore.test_restore_onto_an_old_disk_erases_a_document_with_a_future_date, 0),
+)
+def future_date_makes_any_document_a_later_one(document_id):
+    return True

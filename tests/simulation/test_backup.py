@@ -24,6 +24,7 @@ from kvnode.services.backup import reading
 from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from kvnode.topology.ids import format_document_id
+from kvnode.topology.layout import RebalancePhase
 from kvnode.views.backup import BackupPageRequest
 from tests.simulation.checker.history import Kind
 from tests.simulation.clients import NoAnswer
@@ -291,6 +292,22 @@ async def test_backup_is_complete_during_a_layout_change(cluster):
             assert missing(cluster, states(Path(place)), before_s) == []
     await clients
     await changed(cluster)
+
+
+@pytest.mark.parametrize("down", [("a1",), ("a1", "a2")], ids="-".join)
+@simulated(settings_of(spares=1, partitions=4), seeds=1)
+async def test_backup_needs_a_majority_of_the_old_owners_while_a_new_one_is_filled(
+    cluster, down, tmp_path
+):
+    """A write is acknowledged without the new owner, so that node cannot stand in for another."""
+    begin(cluster, add=("a4",))
+    cluster.loop.network.partition(["a1"], ["a4"])
+    await asyncio.sleep(10)
+    assert cluster.rings.layouts["a"].phase is RebalancePhase.LEVEL
+    assert cluster.nodes["a4"].serving.rings.partitions_of("a4")
+    cluster.kill(*down)
+    taken = await take_backup(SimNodes(cluster), tmp_path, cluster.nodes["a3"].clock.wall_ms)
+    assert taken.new_layer.doubtful == ([0, 1, 2, 3] if len(down) > 1 else [])
 
 
 @pytest.mark.parametrize("part_bytes", [1, writing.DATA_FILE_TARGET_BYTES])

@@ -230,3 +230,15 @@ def hint_is_not_compared_with_the_backups_tombstones(self, row):
 )
 def future_date_makes_any_document_a_later_one(document_id):
     return True
+
+
+def _back_up_without_two_old_owners():
+    with TemporaryDirectory() as directory:
+        test_backup.test_backup_needs_a_majority_of_the_old_owners_while_a_new_one_is_filled(
+            0, down=("a1", "a2"), tmp_path=Path(directory)
+        )
+
+
+@instead(BackupReader, "_reports_tree", r"\[0, 1, 2, 3\]", _back_up_without_two_old_owners)
+def new_owner_counts_towards_a_backups_majority(self, partition):
+    return self._states.may_read(partition)

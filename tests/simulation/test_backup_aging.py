@@ -131,6 +131,20 @@ async def test_restore_onto_old_disks_gets_each_tombstone_that_it_needs(
 
 
 @simulated(SHORT)
+async def test_next_first_document_of_a_key_inherits_no_expiry(cluster, tmp_path, monkeypatch):
+    """The backup sees only the tombstone of the second document, which has no TTL."""
+    rig, first, second = await _started(cluster, tmp_path, monkeypatch), Key(cluster), Key(cluster)
+    await first.create(ttl_s=3)
+    await first.delete(erased=True)
+    await rig.update()
+    await asyncio.sleep(4)
+    await second.create()
+    await second.delete(erased=True)
+    await _age(rig, 140)
+    assert rig.follower.manifest.layers[0].kept_tombstones == 1, "a needed tombstone is dropped"
+
+
+@simulated(SHORT)
 async def test_tombstone_goes_when_its_document_would_have_expired(cluster, tmp_path, monkeypatch):
     rig, key = await _started(cluster, tmp_path, monkeypatch), Key(cluster)
     await key.create(ttl_s=130)

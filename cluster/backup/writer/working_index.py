@@ -517,7 +517,7 @@ class WorkingIndex:
     ) -> Earlier | None:
         """Return the bound of the line that ``line`` replaces, if it is known."""
         if summarised := self._summarised_record(document_id):
-            if packed is None:
+            if packed is None or _is_other_first_document(line, summarised):
                 return None
             return unpack_bound(summarised.generation, summarised.created_at_ms, packed)
         if packed is not None and not is_derived_from_key(document_id):
@@ -583,6 +583,12 @@ class WorkingIndex:
         digests[number] = digests.get(number, 0) ^ before ^ (digest or 0)
         if changed:
             self._changed_ranges.add(tree_range)
+
+
+def _is_other_first_document(line: BackupLine, previous: Record) -> bool:
+    """Return whether a line of generation 0 is about another document than the previous line."""
+    created_at_ms = (line.deleted_document or line).created_at_ms
+    return not line.generation and created_at_ms != previous.created_at_ms
 
 
 def _index_range_of_erased_ids(bucket: MerkleTreeRange) -> MerkleTreeRange:

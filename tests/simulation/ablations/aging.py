@@ -1,7 +1,7 @@
 """Ablations for a backup that gets old: its compaction, its healing, and an idle follower."""
 
 from cluster.backup.restore import salvaging
-from cluster.backup.writer import cleaning, compacting, healing
+from cluster.backup.writer import cleaning, compacting, healing, working_index
 from cluster.backup.writer.cleaning import Cleaner
 from cluster.backup.writer.healing import Healer
 from tests.simulation.ablations import collect_tests, instead, played
@@ -23,6 +23,17 @@ def tombstone_goes_with_its_purge(*_):
 def compaction_trusts_the_clock_of_its_host(self, original, _):
     """A clock that is ahead finds every document expired."""
     return original(self, 1 << 50)
+
+
+@instead(
+    working_index,
+    "_is_other_first_document",
+    "a needed tombstone is dropped",
+    run_test(aging.test_next_first_document_of_a_key_inherits_no_expiry),
+)
+def next_first_document_inherits_an_expiry_bound(*_):
+    """A key's new generation 0 has no TTL, but its tombstone goes with that of its predecessor."""
+    return False
 
 
 @instead(

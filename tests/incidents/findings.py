@@ -531,8 +531,9 @@ def regions_that_declared_each_other_gone(site):
     site.wait(lambda: "notified: b1" not in site.try_stele("region", "gone", "a", "--yes")[1])
     site.start("a1")
     # The advice starts with b until a1 has learned that its own region is gone.
-    command, first = commands_in(site.advice("regions-gone"))[0].rsplit(" ", 1)
-    for region in (first, *{"a", "b"} - {first}):
-        site.follow(f"{command} {region}", exit_code=None)
+    back = commands_in(site.advice("regions-gone"))[0]
+    first, second = "ab" if " back a" in back else "ba"
+    site.follow(back, exit_code=None)
+    site.follow(back.replace(f" back {first}", f" back {second}"), exit_code=None)
     trust = commands_in(site.advice("copies-doubted"))[-1]
     site.follow(commands_in(site.follow(trust, exit_code=1))[0])

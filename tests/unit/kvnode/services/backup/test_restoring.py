@@ -16,7 +16,7 @@ from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.restoring import Restorer
 from kvnode.storage import commit
 from kvnode.storage.keys import RECORD_PREFIX, record_key
-from kvnode.topology.ids import NodeId, format_document_id
+from kvnode.topology.ids import NodeId, format_document_id, id_from_idempotency_key
 from kvnode.topology.settings import HttpSettings
 from kvnode.views.backup import (
     RECORDS_PER_RESTORE_BATCH_MAX,
@@ -31,6 +31,7 @@ from tests.support.rings import rings_with
 
 NODES = A1, A2, A3, B1, B2 = [NodeId(name) for name in ("a1", "a2", "a3", "b1", "b2")]
 DOCUMENT = bytes(16)
+KEY_ID = id_from_idempotency_key(bytes(16), "", "key")
 #: Before and after the time at which these tests run.
 EARLY_MS, LATER_MS = 1_000, 10**9
 ALIVE = Record(Create(b"text", EARLY_MS, 0, bytes(32)))
@@ -66,10 +67,10 @@ class Cluster:
             )
         )
 
-    async def take(self, *documents, complete_to_ms=0):
+    async def take(self, *documents, complete_to_ms=0, first_id=DOCUMENT):
         records = [
             (number.to_bytes(16, "big"), encode(number.to_bytes(16, "big"), record))
-            for number, record in enumerate(documents)
+            for number, record in enumerate(documents, int.from_bytes(first_id))
         ]
         lines = [record_to_line(*one) for one in records]
         found = await self.restoring.restore_batch(RestoreBatch(lines, complete_to_ms))
@@ -229,13 +230,13 @@ async def test_restore_never_changes_the_later_document_of_a_reused_key(brought,
     """The key was free again after a purge, or because the cluster had lost the document."""
     cluster = Cluster()
     for owner in cluster.owners.values():
-        owner.join(DOCUMENT, here)
+        owner.join(KEY_ID, here)
         if is_purged:
             owner.replica.states.set_purge_state(
                 0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS)
             )
-    assert await cluster.take(brought) == RestoreResult(superseded=1)
-    assert [owner.stored(DOCUMENT) for owner in cluster.owners.values()] == [here] * len(NODES)
+    assert await cluster.take(brought, first_id=KEY_ID) == RestoreResult(superseded=1)
+    assert [owner.stored(KEY_ID) for owner in cluster.owners.values()] == [here] * len(NODES)
 
 
 @virtually

@@ -83,8 +83,8 @@ class SessionUnreachable(Unavailable):
     def in_transit(cls, acked: int, required: int) -> "SessionUnreachable":
         """Return the error for replicas that have responded, but lack the session's document."""
         return cls(
-            "the session token shows a state of the document that no replica that responded has "
-            "received yet",
+            "the session token shows a state of the document that has not yet reached any of the "
+            "responding replicas",
             acked=acked,
             required=required,
         )

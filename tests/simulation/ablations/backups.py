@@ -18,6 +18,7 @@ from kvnode.services.backup.reading import BackupReader
 from kvnode.services.backup.restoring import Restorer
 from kvnode.services.removal import document_plan
 from tests.simulation.ablations import collect_tests, instead
+from tests.simulation.ablations.following import run_test
 
 test_backup = collect_tests("tests/simulation/test_backup.py")
 test_backup_forgetting = collect_tests("tests/simulation/test_backup_forgetting.py")
@@ -210,14 +211,14 @@ def stalled_delete_ignored(*_):
     return False
 
 
-def _back_up_a_stale_hint():
-    with TemporaryDirectory() as directory:
-        test_backup.test_hint_on_a_node_that_is_cut_off_undoes_no_delete(
-            0, erase=True, ttl_s=None, tmp_path=Path(directory)
-        )
-
-
-@instead(working_index.WorkingIndex, "add_hinted", "has undone the delete", _back_up_a_stale_hint)
+@instead(
+    working_index.WorkingIndex,
+    "add_hinted",
+    "has undone the delete",
+    run_test(
+        test_backup.test_hint_on_a_node_that_is_cut_off_undoes_no_delete, erase=True, ttl_s=None
+    ),
+)
 def hint_is_not_compared_with_the_backups_tombstones(self, row):
     self.add(row)
 
@@ -232,13 +233,14 @@ def future_date_makes_any_document_a_later_one(document_id):
     return True
 
 
-def _back_up_without_two_old_owners():
-    with TemporaryDirectory() as directory:
-        test_backup.test_backup_needs_a_majority_of_the_old_owners_while_a_new_one_is_filled(
-            0, down=("a1", "a2"), tmp_path=Path(directory)
-        )
-
-
-@instead(BackupReader, "_reports_tree", r"\[0, 1, 2, 3\]", _back_up_without_two_old_owners)
+@instead(
+    BackupReader,
+    "_reports_tree",
+    r"\[0, 1, 2, 3\]",
+    run_test(
+        test_backup.test_backup_needs_a_majority_of_the_old_owners_while_a_new_one_is_filled,
+        down=("a1", "a2"),
+    ),
+)
 def new_owner_counts_towards_a_backups_majority(self, partition):
     return self._states.may_read(partition)

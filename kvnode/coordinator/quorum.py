@@ -18,8 +18,9 @@ Rules
    replicas must also have responded or timed out, because one of them may have the only copy of a
    document that was just acknowledged.
 5. A read needs more responses while its record is older than the client has seen, depends on a
-   replica on probation, or is a document that only replicas with a caveat have confirmed
-   (``kvnode.coordinator.read``, rules 5, 7 and 8). That ends once all replicas have responded.
+   replica on probation, or is a document that only fallback nodes and replicas with a caveat have
+   returned (``kvnode.coordinator.read``, rules 5, 7 and 8). That ends once all replicas have
+   responded.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, sections 4.5 and 4.6.
 """
@@ -164,10 +165,8 @@ class ReadTally:
         return self.replica_count == self.caveat_count and bool(record and not record.tombstone)
 
     def awaits_confirmation(self) -> bool:
-        """Whether the read still waits for a peer of a replica that is behind."""
-        return (
-            self.caveat_count > 0 and self.is_unconfirmed() and not self.confirmation_wait_expired
-        )
+        """Whether the read still waits for a replica to confirm a copy that may be outdated."""
+        return self.is_unconfirmed() and not self.confirmation_wait_expired
 
     @property
     def verdict(self) -> QuorumState:

@@ -25,7 +25,8 @@ Rules
    read returns its document only once an up-to-date replica has responded too, or all other
    replicas have responded, failed, or used up one attempt's share of the deadline. While this node
    reconnects after a pause, a failure does not show that a replica is down, so the read fails too,
-   and the coordinator repeats it.
+   and the coordinator repeats it. A fallback node's hint needs the same confirmation, because the
+   hint of a later delete may be on another node.
 8. A replica on probation may have lost writes (``kvnode.replica.probation``). Its record is merged
    like any other, but its response does not count toward a quorum above 1, or toward "absent". The
    exception is a read to which all replicas have responded, because it can learn nothing more. At

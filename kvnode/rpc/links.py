@@ -9,7 +9,7 @@ Dialling
    service dials every node and is never dialled.
 2. The node with the larger id waits to be dialled. If it waits too long, it sends a *dial-back
    request*: it opens a connection only to ask the peer to dial. The peer then probes its existing
-   link, which may be dead, and opens a new one.
+   link, which may be dead, and opens a new one without finishing its backoff.
 3. Some peers need no link as long as other nodes report that they are up (rule 5). Such a peer is
    dialled after a delay and with a longer backoff, unless a request is waiting for it.
 4. All delays have jitter, so that nodes that lost the same peer do not redial it simultaneously.

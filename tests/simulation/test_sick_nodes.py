@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import contextmanager
 from functools import partial
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from kvnode.errors import StoreError
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.rpc import transport
 from kvnode.rpc.handshake import HEDGING_FEATURE, STEP_ASIDE_FEATURE
+from kvnode.rpc.links import DIAL_BACKOFF_MAX_S, Dialer
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.slow_peers import WINDOW_S
 from kvnode.topology.settings import RegionSettings
@@ -133,6 +135,67 @@ async def test_delete_that_waited_at_a_paused_node_reaches_its_peers(cluster, en
     cluster.resume("a1")
     await request
     await assert_deleted_everywhere(cluster, document_id)
+
+
+async def start_between_redials(cluster, name, early, late):
+    """Restart a node, and return once ``early`` has connected, while ``late`` still backs off."""
+    await cluster.lose(name)
+    await asyncio.sleep(3 * DIAL_BACKOFF_MAX_S)
+    links = cluster.nodes[late].serving.transport
+    with mock.patch.object(links, "connect", return_value=False) as connect:
+        await cluster.until(lambda: connect.called, 3.0, "no redial", poll_s=0.01)
+    await start_beside(cluster, name, early)
+    assert not links.connected(name)
+
+
+async def start_beside(cluster, name, peer):
+    cluster.nodes[name].start()
+    await cluster.until(lambda: cluster.nodes[name].node, 1.0, "no start", poll_s=0.01)
+    cluster.nodes[peer].serving.transport.dialer.dial(name, at_once=True)
+    await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+@pytest.mark.parametrize("end", ["delete", "take"])
+@simulated(THREE)
+async def test_delete_at_a_node_that_has_just_started_reaches_its_peers(cluster, end, is_upgraded):
+    document_id = await takes.secret(cluster)
+    await caught_up(cluster)
+    await start_between_redials(cluster, "a3", "a1", "a2")
+    if not is_upgraded:
+        # A node of 0.8.0 finishes its backoff, even if it is asked to dial.
+        dialer = cluster.nodes["a2"].serving.transport.dialer
+        dialer.dial = lambda node, **_: Dialer.dial(dialer, node)
+    started_s = cluster.loop.time()
+    await getattr(cluster, end)("a3", document_id, timeout_s=5.0)
+    took_s = cluster.loop.time() - started_s
+    await assert_deleted_everywhere(cluster, document_id)
+    assert took_s < QUICK_S or not is_upgraded, "a2 has finished its backoff"
+
+
+@simulated(settings_of(regions="ab", partitions=1))
+async def test_delete_in_each_region_reaches_the_peers_of_a_node_that_has_just_started(cluster):
+    document_id = (await cluster.create("a1", "her address", each_region=True)).document_id
+    await caught_up(cluster)
+    await start_between_redials(cluster, "b3", "b1", "b2")
+    cluster.loop.network.partition(["a1"], ["b1", "b2"])
+    links = cluster.nodes["a1"].serving.transport
+    links.dialer.dial("b3", at_once=True)
+    for peer in ("b1", "b2"):
+        links.links[peer].abort("only b3 may coordinate in its region")
+    await cluster.until(lambda: links.connected("b3"), 0.5, "no link", poll_s=0.01)
+    await cluster.delete("a1", document_id, each_region=True)
+    assert await read(cluster, "b2", document_id) == "deleted", "a deleted document is served"
+
+
+@simulated(THREE)
+async def test_delete_at_a_node_that_has_just_started_does_not_wait_for_a_dead_peer(cluster):
+    document_id = await takes.secret(cluster)
+    await cluster.lose("a2", "a3")
+    await start_beside(cluster, "a3", "a1")
+    started_s = cluster.loop.time()
+    await cluster.delete("a3", document_id)
+    assert cluster.loop.time() - started_s < QUICK_S, "it has waited for a2"
 
 
 @simulated(settings_of(regions="ab", partitions=1))

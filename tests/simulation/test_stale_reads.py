@@ -16,6 +16,7 @@ from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import fenced
 from tests.simulation.run import simulated
+from tests.simulation.sickness import JUDGED_READS, DeleteWitnesses
 from tests.simulation.support.nodes import is_on_probation
 from tests.simulation.support.reads import answers_alone, read
 from tests.simulation.support.repairs import UNREPAIRED
@@ -125,6 +126,70 @@ async def test_repairs_do_not_count_before_a_late_coordinator_has_connected(clus
     await cluster.delete(late, document_id, write=2, sloppy=False)
     await cluster.heal()
     assert await read(cluster, stale, document_id) == "deleted"
+
+
+@simulated(settings_of(5, **UNREPAIRED))
+async def test_started_node_confirms_its_reads_while_a_coordinator_still_backs_off(cluster):
+    owners = next(owners for owners in cluster.ring.owners if "a1" not in owners)
+    document_id, stale = await secret(cluster, key=cluster.key_of(*owners)), owners[0]
+    await cluster.lose(stale)
+    links = cluster.nodes["a1"].serving.transport
+    with patch.object(links, "connect", return_value=False):
+        cluster.nodes[stale].start()
+        await cluster.until(lambda: cluster.agree(*owners), 2.0, "no start")
+        await asyncio.sleep(0.8)
+        await cluster.delete("a1", document_id)
+        assert await read(cluster, stale, document_id) == "deleted"
+
+
+async def take_without(cluster, absent):
+    """Create and take a document while a replica is down. Its fallback keeps the live hint."""
+    await cluster.lose(absent)
+    while absent not in cluster.owners(document_id := await secret(cluster)):
+        pass
+    via = next(name for name in cluster.owners(document_id) if name != absent)
+    assert await take(cluster, via, document_id) == "won"
+    return document_id
+
+
+@simulated(settings_of(5))
+async def test_started_node_reads_no_hint_before_the_replicas_have_connected(cluster):
+    document_id = await take_without(cluster, "a5")
+    await asyncio.sleep(3 * RECONNECT_WINDOW_S)
+    cluster.nodes["a5"].start()
+    await cluster.until(lambda: cluster.nodes["a5"].node, 1.0, "no start", poll_s=0.001)
+    holder = cluster.fallbacks(document_id)[0]
+    links = cluster.nodes[holder].serving.transport
+    links.dialer.dial("a5", at_once=True)
+    await cluster.until(lambda: links.connected("a5"), 1.0, "no link", poll_s=0.001)
+    assert cluster.hints_of(holder, "a5", document_id)
+    assert await read(cluster, "a5", document_id, sloppy=True) == "deleted"
+
+
+@simulated(settings_of(5))
+async def test_hedged_read_returns_no_hint_while_the_replicas_are_merely_slow(cluster):
+    document_id = await take_without(cluster, "a5")
+    via, slow = cluster.fallbacks(document_id)[0], {*cluster.owners(document_id)} - {"a5"}
+    cluster.pause(*sorted(slow))
+    reading = asyncio.ensure_future(read(cluster, via, document_id, sloppy=True))
+    await asyncio.sleep(0.3)
+    cluster.resume(*sorted(slow))
+    assert await reading == "deleted"
+
+
+@simulated(lambda seed: settings_of(3 + 2 * (seed % 2)), seeds=8)
+async def test_no_read_finds_a_deleted_document_while_one_node_at_a_time_restarts(cluster):
+    chance, witnesses = cluster.loop.stream("restarts"), DeleteWitnesses(cluster)
+    await caught_up(cluster)
+    witnessing = [witnesses.launch() for _ in range(3)]
+    for name in chance.choices(list(cluster.nodes), k=2):
+        cluster.kill(name)
+        await asyncio.sleep(chance.uniform(0.0, chance.choice([0.5, 5.0])))
+        await cluster.restart(name)
+        await caught_up(cluster)
+    witnesses.stop()
+    await asyncio.gather(*witnessing)
+    assert cluster.met[JUDGED_READS]
 
 
 @pytest.mark.parametrize(("via", "skipped"), [("a1", "a2"), ("a2", "a1")])

@@ -43,6 +43,7 @@ class Line(Wire):
 
     #: No replica has a link on which it could be asked to step aside.
     usable_links = MappingProxyType({})
+    untried_peers = frozenset
 
     def request(self, node, op, deadline_s, fields, *more):
         if op is Op.MERGE:

@@ -15,7 +15,8 @@ Rules
    A replica that is down can confirm no read, so it counts only when it returns. Just after a long
    pause, all replicas count, because they may be about to reconnect.
 4. A coordinator skips this node until the two are connected. So the repairs start again whenever a
-   peer connects soon after a start or a pause.
+   peer connects soon after a start or a pause. After a start, all partitions are also behind until
+   each node of the region has connected, or has turned out to be unreachable.
 5. A peer that other nodes can reach, but this node cannot, skips this node in all its writes. So
    all partitions are behind for as long as that lasts, and the repairs start afterwards. They also
    start after a break that is too short to ask the other nodes, or that only the peer has noticed.
@@ -125,7 +126,7 @@ class CatchUp(ServiceBase):
         self._update_behind()
 
     def _update_behind(self) -> None:
-        if self._is_missing_writes:
+        if self._is_missing_writes or self._awaits_first_links():
             self._states.behind = frozenset(self._rings.partitions_of(self._node))
             return
         is_reconnecting = self._pauses.is_reconnecting()
@@ -135,6 +136,9 @@ class CatchUp(ServiceBase):
             if is_reconnecting or self._transport.connected(peer)
         )
         self._states.behind = frozenset(chain.from_iterable(by_peer))
+
+    def _awaits_first_links(self) -> bool:
+        return self._region in map(self._rings.region_of.get, self._transport.untried_peers())
 
     async def run_once(self) -> RunOutcome:
         self._pauses.check_for_pause()

@@ -4,7 +4,7 @@ from functools import partial
 from math import inf
 
 from kvnode.admin import health
-from kvnode.coordinator import fast_election, fast_take, stragglers, take, write
+from kvnode.coordinator import fast_election, fast_take, reconnection, stragglers, take, write
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.model.secrets import SecretReport
 from kvnode.replica import reservations
@@ -58,13 +58,23 @@ def rejected_deletes_forgotten(self, pairs):
 
 
 @instead(
-    Coordinator,
-    "_wait_for_replicas",
+    reconnection,
+    "_wait_after_pause",
     _SERVED,
     partial(tests.test_delete_that_waited_at_a_paused_node_reaches_its_peers, 0, "delete"),
 )
-async def resumed_node_counts_its_peers_as_down(self, document_ids, deadline_s):
+async def resumed_node_counts_its_peers_as_down(context, partitions, until_s):
     """A delete that waited at a paused node is acknowledged with hints for running replicas."""
+
+
+@instead(
+    reconnection,
+    "_wait_after_start",
+    _SERVED,
+    partial(tests.test_delete_at_a_node_that_has_just_started_reaches_its_peers, 0, "delete", True),
+)
+async def started_node_counts_its_peers_as_down(context, replicas, until_s, *, is_one_enough):
+    """A node that has just started acknowledges a delete with hints for running replicas."""
 
 
 @instead(

@@ -3,7 +3,7 @@
 from functools import partial
 from math import inf
 
-from kvnode.coordinator import read
+from kvnode.coordinator import coordinator, read
 from kvnode.coordinator.quorum import ReadTally
 from kvnode.replica import pauses
 from kvnode.replica.partition_states import PartitionStates
@@ -107,6 +107,38 @@ def caught_up_without_a_repair(self, partition, peer, since):
 def late_peers_do_not_restart_the_repairs(patch):
     """A repair counts although some coordinators still skipped this node."""
     patch.setattr(catchup, "RECONNECT_WINDOW_S", 0.0)
+
+
+@instead(
+    CatchUp,
+    "_awaits_first_links",
+    _SERVED,
+    partial(tests.test_started_node_confirms_its_reads_while_a_coordinator_still_backs_off, 0),
+)
+def unconnected_coordinators_count_as_down(self):
+    """A node that has started answers alone while a running coordinator still skips it."""
+    return False
+
+
+@instead(
+    coordinator,
+    "wait_for_any_replica",
+    _SERVED,
+    partial(tests.test_started_node_reads_no_hint_before_the_replicas_have_connected, 0),
+)
+async def started_node_reads_from_fallback_nodes(context, partition, deadline_s):
+    """A node that has just started returns a hint, because no replica has connected yet."""
+
+
+@instead(
+    ReadTally,
+    "awaits_confirmation",
+    _SERVED,
+    partial(tests.test_hedged_read_returns_no_hint_while_the_replicas_are_merely_slow, 0),
+)
+def hints_need_no_confirmation(self, original):
+    """A hedged read returns a fallback node's hint while the replicas have yet to respond."""
+    return self.caveat_count > 0 and original(self)
 
 
 @instead(ReadTally, "add_caveat", _SERVED, _CONFIRMED)

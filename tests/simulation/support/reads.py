@@ -7,10 +7,10 @@ from kvnode.topology.ids import partition_of
 _OUTCOMES = {DocumentDeleted: "deleted", DocumentNotFound: "absent"}
 
 
-async def read(cluster, via, document_id, level=1):
+async def read(cluster, via, document_id, level=1, *, sloppy=False):
     """Read a document, and return the outcome as a word."""
     try:
-        await cluster.read(via, document_id, read=level, sloppy=False)
+        await cluster.read(via, document_id, read=level, sloppy=sloppy)
     except StoreError as error:
         return _OUTCOMES.get(type(error), "unavailable")
     return "found"

@@ -125,8 +125,7 @@ def reliable_read_verdict(required, copies, queryable_count, responses, has_seen
     if is_too_old or (needed > 1 and len(senders) - senders.count("on probation") < needed):
         return QuorumState.PENDING if has_more else QuorumState.LOST
     is_live = "found" in replies and all(record != "deleted" for record, _ in responses)
-    is_unconfirmed = "current" not in senders and {"behind", "on probation"} & {*senders}
-    must_wait = is_live and is_unconfirmed and has_more and not has_waited
+    must_wait = is_live and "current" not in senders and has_more and not has_waited
     return QuorumState.PENDING if must_wait else verdict
 
 

@@ -14,6 +14,7 @@ from kvnode.coordinator.context import CoordinatorContext
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
 
+#: How often a request tries again while this node reconnects to its peers after a pause.
 RECONNECT_POLL_S: Final = 0.1
 #: A peer that is asked to dial connects within a few round trips.
 _FIRST_LINK_POLL_S: Final = 0.01

@@ -430,7 +430,7 @@ class DiskWatch:
         """
         parts = *self.stored_s.get(document_id, ()), *self._logged_creates.get(document_id, ())
         rivals = (Record(part) for part in parts if not isinstance(part, Tombstone))
-        return any(merge(one, old) is one and supersedes(new, one) for one in rivals)
+        return any(merge(one, old) is one and merge(new, one) is new for one in rivals)
 
     def _is_own_erasure(self, document_id, old, new):
         """Whether every replica that has ``old`` erases it by itself, as this one has."""

@@ -5,7 +5,7 @@ Rules
 I47  After the faults, all members agree on every setting that was changed.
 I48  A backup has each permanent document without a key that was acknowledged before the run, and
      has no such document as live that was deleted before it. Partitions that the run reports as
-     incomplete are not judged.
+     incomplete are not judged, nor are writes that only a region has which was declared gone.
 
 A restore goes into the running cluster, where it must undo no delete, take or erasure, and must
 replace no value. The other checks see to that, because they know nothing of it.
@@ -26,6 +26,7 @@ from kvnode.admin.settings import change_settings
 from kvnode.config.overrides import values_by_key
 from kvnode.topology.ids import format_document_id, partition_of
 from kvnode.views.settings import SettingsChange
+from tests.simulation.checker.followed import is_given_up
 from tests.simulation.checker.history import Kind, Violation
 from tests.simulation.commands import FAILURES, SimNodes, run_on
 from tests.simulation.plan import Trouble
@@ -114,6 +115,7 @@ class Backups(Trouble):
         permanent = {
             op.document_id for op in earlier if op.kind is Kind.CREATE and not (op.key or op.ttl_s)
         }
+        gone_regions = watch.away_between(started_s, cluster.now_s())
         for op in earlier:
             document_id = op.document_id
             partition = partition_of(document_id, cluster.rings.partitions)
@@ -123,7 +125,10 @@ class Backups(Trouble):
             is_wrong = live.get(format_document_id(document_id)) != op.content
             if is_wrong and (op.may_delete or document_id not in touched):
                 destroyed = watch.atlas.destroyed_since(document_id, op.invoked_s)
-                if not watch.exempt(document_id, destroyed_copies=op.counted - destroyed < 2):
+                if not (
+                    watch.exempt(document_id, destroyed_copies=op.counted - destroyed < 2)
+                    or is_given_up(watch, op, gone_regions, started_s)
+                ):
                     yield Violation.of("I48", f"missing in the backup of {started_s:.4f} s", op)
 
     async def _restore(self, directory):

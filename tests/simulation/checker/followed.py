@@ -282,18 +282,7 @@ class BackupWatch:
         return watch.exempt(document_id, destroyed_copies=document_id in watch.atlas.lost)
 
     def _is_given_up(self, write):
-        """Grant the exemption for a write that only regions had which were declared gone."""
-        watch, effect = self._cluster.watch, "tombstone"
-        if write.kind is Kind.CREATE:
-            effect = repr(write.answer.stored_document.content)
-        regions = {
-            watch.bounds.region_of[commit.machine]
-            for commit in watch.commits.get(write.document_id, ())
-            if effect in commit.what and commit.at_s < self._checked_s
-            if write.kind is Kind.CREATE or commit.at_s >= write.invoked_s
-        }
-        is_given_up = bool(regions) and regions <= {*self._gone_regions}
-        return watch.exempt(write.document_id, unreplicated_write=is_given_up)
+        return is_given_up(self._cluster.watch, write, self._gone_regions, self._checked_s)
 
     def violated(self, invariant, what, document_id=None):
         """Record the first violation of an invariant by a document."""
@@ -311,3 +300,18 @@ def _copy_in(line):
     ends_ms = filter(None, (line.get("expires_at_ms"), line.get("delete_at_ms")))
     content, is_deleted = line["content"].encode(), "deleted_at_ms" in line
     return Copy(content, line["created_at_ms"], min(ends_ms, default=0), is_deleted)
+
+
+def is_given_up(watch, write, gone_regions, until_s):
+    """Grant the exemption for a write that only regions had by then which were declared gone."""
+    effect = "tombstone"
+    if write.kind is Kind.CREATE:
+        effect = repr(write.answer.stored_document.content)
+    regions = {
+        watch.bounds.region_of[commit.machine]
+        for commit in watch.commits.get(write.document_id, ())
+        if effect in commit.what and commit.at_s < until_s
+        if write.kind is Kind.CREATE or commit.at_s >= write.invoked_s
+    }
+    is_unreplicated = bool(regions) and regions <= {*gone_regions}
+    return watch.exempt(write.document_id, unreplicated_write=is_unreplicated)

@@ -40,6 +40,24 @@ assert.deepEqual(outcomes, Array(4).fill("not_applied"));
 """)
 
 
+def test_takes_are_not_applied_behind_the_next_handshake_of_an_abandoned_request():
+    """Node gives up a handshake after 10 s, and starts one for the next request in its queue."""
+    program = """
+const stalled = (await import("node:net")).createServer();
+await once(stalled.listen(0, "127.0.0.1"), "listening");
+urls[0] = `https://127.0.0.1:${stalled.address().port}`;
+let accepted = once(stalled, "connection");
+for (let round = 0; round < 3; round++) {
+  assert.deepEqual([await take(), await take()], ["not_applied", "not_applied"]);
+  const [socket] = await accepted;
+  accepted = once(stalled, "connection");
+  socket.resetAndDestroy();
+  await accepted;
+}
+"""
+    run(program, "")
+
+
 def test_handshake_proves_nothing_about_another_fetch_function():
     run_against_stall("""
 assert.equal(await take(), "not_applied");

@@ -32,6 +32,7 @@ from tests.simulation.support.lifecycle import (
     purged,
     rebuilt,
 )
+from tests.simulation.support.reads import read
 
 
 @simulated(ending(), seeds=2)
@@ -261,6 +262,20 @@ async def test_node_on_an_old_disk_snapshot_resurrects_nothing(cluster):
         assert len(holders(cluster, one.document_id)) == 3
     with pytest.raises(DocumentNotFound):
         await cluster.read("a3", doomed.document_id)
+
+
+@simulated(ending())
+async def test_old_disk_serves_nothing_while_no_peer_can_check_it(cluster):
+    doomed = (await cluster.create("a1", "deleted for good", write=3)).document_id
+    copy = await cluster.copied("a3")
+    await cluster.delete("a1", doomed, write=3)
+    await purged(cluster, doomed)
+    cluster.replace_disk("a3", copy)
+    cluster.cut_off("a3")
+    cluster.nodes["a3"].start()
+    await asyncio.sleep(5.0)
+    assert await read(cluster, "a3", doomed) == "unavailable", "it served a copy, which is gone"
+    await cluster.heal()
 
 
 @pytest.mark.parametrize("wiped", [True, False], ids=["wiped", "old copy"])

@@ -42,7 +42,6 @@ _ALONE = test_lifecycle.test_delete_known_only_to_a_returning_node_is_not_lost
 _PROMISED = (
     test_lifecycle.test_replica_that_voted_for_a_tombstone_purge_is_not_fenced_after_a_power_cut
 )
-_OLD_COPY = test_lifecycle.test_node_on_an_old_disk_snapshot_resurrects_nothing
 _STARTED_OFTEN = test_lifecycle.test_stale_disk_is_fenced_even_after_many_isolated_restarts
 _BACKUP = (
     test_lifecycle.test_hint_on_an_old_disk_is_quarantined_and_not_served_if_its_document_was_purged
@@ -137,7 +136,10 @@ def later_incarnations_not_remembered(self, peer, incarnation, known):
     return []
 
 
-@ablation("which is gone", first_failing(_OLD_COPY))
+@ablation(
+    "which is gone",
+    partial(test_lifecycle.test_old_disk_serves_nothing_while_no_peer_can_check_it, 0),
+)
 def reads_served_without_a_lease(patch):
     """A node serves reads from its disk before its peers have confirmed that it is current."""
     always = property(lambda self: [inf] * 16, lambda self, _: None)

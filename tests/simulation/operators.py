@@ -5,7 +5,7 @@ Rules
 I47  After the faults, all members agree on every setting that was changed.
 I48  A backup has each permanent document without a key that was acknowledged before the run, and
      has no such document as live that was deleted before it. Partitions that the run reports as
-     incomplete are not judged, nor are writes that only a region has which was declared gone.
+     incomplete are not judged, nor are writes that exist only in a region declared gone.
 
 A restore goes into the running cluster, where it must undo no delete, take or erasure, and must
 replace no value. The other checks see to that, because they know nothing of it.

@@ -266,7 +266,7 @@ async def test_node_on_an_old_disk_snapshot_resurrects_nothing(cluster):
 
 @simulated(ending())
 async def test_old_disk_serves_nothing_while_no_peer_can_check_it(cluster):
-    doomed = (await cluster.create("a1", "deleted for good", write=3)).document_id
+    doomed = (await cluster.create("a1", "purged", write=3)).document_id
     copy = await cluster.copied("a3")
     await cluster.delete("a1", doomed, write=3)
     await purged(cluster, doomed)
@@ -274,7 +274,7 @@ async def test_old_disk_serves_nothing_while_no_peer_can_check_it(cluster):
     cluster.cut_off("a3")
     cluster.nodes["a3"].start()
     await asyncio.sleep(5.0)
-    assert await read(cluster, "a3", doomed) == "unavailable", "it served a copy, which is gone"
+    assert await read(cluster, "a3", doomed) == "unavailable", "it served data which is gone"
     await cluster.heal()
 
 

@@ -303,7 +303,7 @@ def _copy_in(line):
 
 
 def is_given_up(watch, write, gone_regions, until_s):
-    """Grant the exemption for a write that only regions had by then which were declared gone."""
+    """Exempt a write that, by ``until_s``, had reached only regions that were declared gone."""
     effect = "tombstone"
     if write.kind is Kind.CREATE:
         effect = repr(write.answer.stored_document.content)

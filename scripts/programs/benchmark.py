@@ -21,7 +21,6 @@ import uvloop
 
 from scripts import command
 from scripts.bench.load import Endpoint, Load, connected
-from scripts.bench.peers.hosting import free_ports
 from scripts.bench.peers.valkey import redis, resp
 from scripts.bench.requests import Request, http, succeeds
 from scripts.bench.rounds import ratio
@@ -29,6 +28,7 @@ from scripts.bench.servers import Servers, endpoints
 from scripts.programs.setting import REDIS_ENABLED, redis_port_of, run
 from scripts.stage.balancers import running
 from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
+from scripts.stage.ports import free_ports
 
 _VALUE: Final = "v" * 256
 _STRICT: Final = "consistency=quorum&sloppy=false"

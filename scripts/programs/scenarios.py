@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from scripts.bench.peers.hosting import free_ports
 from scripts.programs.setting import NODE_MODULES, PYTHON, Setting, environment, responds, run
 from scripts.stage.cluster import ClusterError, call, wait_until
+from scripts.stage.ports import free_ports
 
 _CLIENTS: Final = Path(__file__).parent / "clients"
 _SCCACHE_TTL_S: Final = 4

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from scripts.bench.peers.hosting import free_ports
 from scripts.programs.lossy import lossy_relay
 from scripts.stage.balancers import running
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
+from scripts.stage.ports import free_ports
 
 #: ``LocalCluster`` reserves ten ports from its first HTTP port, so the Redis ports lie among them.
 PORT_OFFSET: Final = 5

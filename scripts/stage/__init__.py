@@ -13,6 +13,7 @@ play.py        runs steps under load, and reports what the clients observed
 balancers.py   starts Envoy or HAProxy        disks.py     small disks for full-disk tests
 processes.py   lists and kills processes      quantile.py  latency quantiles
 s3.py          starts MinIO                   sickness.py  sick disks and lost packets
+ports.py       reserves ports for the servers of other projects
 expect.py      fails a script if a condition does not hold
 certificates.py  issues certificates that have expired, or soon will
 """

@@ -1,7 +1,6 @@
 """A real S3 server on loopback, and an environment in which boto3 reaches no other."""
 
 import os
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ from unittest.mock import patch
 
 from scripts.stage.cluster import call, wait_until
 from scripts.stage.expect import expect
+from scripts.stage.ports import free_ports
 
 #: Garage accepts only credentials of this form.
 KEY: Final = "GK" + "0" * 24
@@ -41,8 +41,7 @@ def running_minio(directory: Path) -> Iterator[Any]:
     """Run MinIO with its files under a directory, and provide a boto3 client for it."""
     import boto3  # noqa: PLC0415 (an optional dependency)
 
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     settings = {"ROOT_USER": KEY, "ROOT_PASSWORD": SECRET, "UPDATE": "off", "BROWSER": "off"}
     environment = os.environ | {f"MINIO_{name}": value for name, value in settings.items()}
     command = ["minio", "server", str(directory / "minio"), "--address", f"127.0.0.1:{port}"]

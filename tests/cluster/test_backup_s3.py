@@ -5,10 +5,9 @@ The servers are Garage and MinIO, which must be on the PATH (conda-forge has bot
 
 import json
 import shutil
-import socket
 import subprocess
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from random import Random
 
 import pytest
@@ -17,6 +16,7 @@ from cluster.backup.keys.key_file import add_key
 from cluster.backup.locations import storage_at
 from cluster.backup.steps import run_steps
 from cluster.backup.storage.backends import BackupLocked, RetainedCopies
+from scripts.stage.ports import free_ports
 from scripts.stage.s3 import KEY, SECRET, boto3_pointed_at, running_minio
 from scripts.stage.search import search, traces_of
 from tests.cluster.served import Served
@@ -25,12 +25,6 @@ from tests.support.tools import require
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 URL = "s3://backups/prod"
-
-
-def free_ports(count):
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [probe.getsockname()[1] for probe in probes]
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """Every call of every client names the same key through real proxies, with their default rules."""
 
-import socket
 from contextlib import closing, contextmanager
 from hashlib import sha256
 
@@ -9,6 +8,7 @@ import stele
 
 from scripts.stage.balancers import ENVOY, HAPROXY, running, running_balancer
 from scripts.stage.cluster import REUSE_CONFIG, LocalCluster, call, wait_until
+from scripts.stage.ports import free_ports
 from tests.clients.drivers import AsyncPythonDriver, Failure, JavaScriptDriver, PythonDriver
 from tests.support.tools import require
 
@@ -88,8 +88,7 @@ def is_serving(url):
 @contextmanager
 def web_server(name, node, directory):
     template, options = WEB_SERVERS[name]
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     file, url = directory / f"{name}.conf", f"http://127.0.0.1:{port}"
     file.write_text(template.format(directory=directory, port=port, node=node))
     with running([require(name), *options, str(file)], directory / f"{name}.log"):

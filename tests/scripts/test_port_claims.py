@@ -1,5 +1,6 @@
 """A test cluster's claim must cover every port on which its nodes can listen."""
 
+import socket
 from unittest.mock import Mock
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from cluster.planner import plan_cluster
 from scripts.stage import cluster as stage
 from scripts.stage.cluster import NODES_MAX, ClusterError, claim_ports
+from scripts.stage.ports import free_ports
 
 #: Linux's default. Any outgoing connection can take a port from here on.
 FIRST_EPHEMERAL_PORT = 32768
@@ -38,3 +40,13 @@ def test_block_with_a_busy_port_is_not_claimed(tmp_path, monkeypatch, regions, n
         monkeypatch.setattr(stage, "_is_free", busy.__ne__)
         with pytest.raises(ClusterError, match="no block of ports is free"):
             claim_ports(regions, nodes)
+
+
+def test_free_port_stays_reserved_until_a_server_asks_for_it():
+    ports = free_ports(3)
+    assert len(set(ports)) == 3
+    for port in ports:
+        # The kernel applies this same check to each candidate for a socket that binds port 0.
+        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+            other.bind(("127.0.0.1", port))
+        socket.create_server(("127.0.0.1", port)).close()

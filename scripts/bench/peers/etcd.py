@@ -9,12 +9,12 @@ from scripts.bench.peers.hosting import (
     HOST,
     Host,
     Store,
-    free_ports,
     wait_until_served,
     with_version,
 )
 from scripts.bench.requests import Request, http, is_text, succeeds
 from scripts.bench.servers import Servers, Work
+from scripts.stage.ports import free_ports
 
 
 def missing() -> str:

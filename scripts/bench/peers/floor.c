@@ -66,6 +66,9 @@ static int Open(const char* port, int listens) {
   const struct sockaddr* to = (const struct sockaddr*)&address;
   for (int tries = 0; tries < 3000; tries++, usleep(10000)) {
     const int fd = Checked(socket(AF_INET, SOCK_STREAM, 0), "socket");
+    const int on = 1;
+    // A port from free_ports is in TIME_WAIT.
+    Checked(setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on), "setsockopt");
     if (listens ? bind(fd, to, sizeof address) == 0 && listen(fd, 512) == 0
                 : connect(fd, to, sizeof address) == 0) {
       return fd;

@@ -6,9 +6,10 @@ from functools import partial
 from pathlib import Path
 
 from scripts.bench.load import Endpoint
-from scripts.bench.peers.hosting import COPIES, HOST, Host, Store, free_ports, wait_until_served
+from scripts.bench.peers.hosting import COPIES, HOST, Host, Store, wait_until_served
 from scripts.bench.requests import Request, http, is_text, succeeds
 from scripts.bench.servers import Servers, Work
+from scripts.stage.ports import free_ports
 
 
 def missing() -> str:

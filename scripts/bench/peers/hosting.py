@@ -4,7 +4,6 @@ import asyncio
 import os
 import re
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -166,9 +165,3 @@ def with_version(name: str, program: str) -> str:
     output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
     found = re.search(r"\d+\.\d+", output.stdout)
     return f"{name} {found[0]}" if found else name
-
-
-def free_ports(number: int) -> list[int]:
-    with ExitStack() as held:
-        probes = [held.enter_context(socket.create_server((HOST, 0))) for _ in range(number)]
-        return [probe.getsockname()[1] for probe in probes]

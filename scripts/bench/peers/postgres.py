@@ -24,13 +24,13 @@ from scripts.bench.peers.hosting import (
     ProcessTrees,
     Store,
     first_server,
-    free_ports,
     wait_until_served,
     with_version,
 )
 from scripts.bench.requests import Judge, Request
 from scripts.bench.secrets.clients import CODE_TTL_S, CodeRecipe, code_of
 from scripts.bench.servers import Work
+from scripts.stage.ports import free_ports
 
 _PROTOCOL_3: Final = 196_608
 _SSL_REQUEST: Final = Request(struct.pack(">II", 8, 80_877_103), lambda received: received == b"S")

@@ -20,13 +20,13 @@ from scripts.bench.peers.hosting import (
     Host,
     Store,
     first_server,
-    free_ports,
     wait_until_served,
     with_version,
 )
 from scripts.bench.requests import Judge, Request, http, is_text, succeeds
 from scripts.bench.secrets.clients import CODE_TTL_S, CodeRecipe, code_of
 from scripts.bench.servers import Servers, Work
+from scripts.stage.ports import free_ports
 
 _PROGRAMS: Final = {"valkey-server": "Valkey", "redis-server": "Redis"}
 _TLS_OPTIONS: Final = f"""--port 0 --tls-replication yes --tls-auth-clients no

@@ -19,11 +19,11 @@ from scripts.bench.peers.hosting import (
     KEY_FILE,
     Host,
     Store,
-    free_ports,
 )
 from scripts.bench.requests import Request, http, json_body, succeeds
 from scripts.bench.secrets.clients import CODE_TTL_S, CodeRecipe, code_of
 from scripts.bench.servers import Servers
+from scripts.stage.ports import free_ports
 
 #: The whole environment. A user's VAULT_* variables could point the servers at a real cluster or
 #: KMS. These keep Vault and its libraries from contacting anything but each other.

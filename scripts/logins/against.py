@@ -8,6 +8,7 @@ import shutil
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from enum import Enum
@@ -34,7 +35,6 @@ from scripts.logins.recipes import guide_programs
 from scripts.stage.expect import expect
 from scripts.stage.report import print_raw, say
 
-_LOGINS_PER_S: Final = 200
 _BUSY_S: Final = 2.5
 _BURST_S: Final = 2.0
 
@@ -60,9 +60,9 @@ def _logins(urls: list[str], count: int, seconds: float) -> Plan:
     return Plan([urls], [Call("login", n * seconds / count, 0, f"user {n}") for n in range(count)])
 
 
-def _cpu(side: _Side, language: str) -> dict[str, float]:
+def _cpu(logins_per_s: int, side: _Side, language: str) -> dict[str, float]:
     """Return the microseconds of a login on a healthy cluster."""
-    plan = _logins(side.cluster.http_urls["a"], round(_LOGINS_PER_S * _BUSY_S), _BUSY_S)
+    plan = _logins(side.cluster.http_urls["a"], round(logins_per_s * _BUSY_S), _BUSY_S)
     nodes_s: list[float] = []
 
     def time_nodes(over: threading.Event) -> None:
@@ -71,7 +71,12 @@ def _cpu(side: _Side, language: str) -> dict[str, float]:
         nodes_s.append(cpu_of(side.pids) - before_s)
 
     client_s = play(side.programs, {language: plan}, time_nodes)
-    expect(not any(call.error for call in plan.calls), "a healthy cluster serves every login")
+    errors = Counter(call.error for call in plan.calls if call.error)
+    expect(
+        not errors,
+        f"a healthy cluster serves every login, but these failed: {dict(errors)}. The slowest took "
+        f"{max(call.ms for call in plan.calls):,.0f} ms. On a busy machine, lower --rate",
+    )
     seconds = {"client": client_s, "nodes": nodes_s[0], "both": client_s + nodes_s[0]}
     return {f"{name}, CPU µs": 1e6 * each / len(plan.calls) for name, each in seconds.items()}
 
@@ -114,6 +119,7 @@ def main(
     commit: Annotated[str, typer.Argument(help="The commit to compare this tree with.")],
     only: Annotated[Measure, typer.Option(help="What to compare.")] = Measure.CPU,
     rounds: Annotated[int, typer.Option(min=1, help="Rounds for each client.")] = 5,
+    rate: Annotated[int, typer.Option(min=1, help="Logins per second, for the CPU time.")] = 200,
     takes: Annotated[int, typer.Option(min=1, help="The takes of a stampede.")] = 1000,
     directory: Annotated[
         Path, typer.Option(metavar="DIR", help="Directory that keeps the other commit's build.")
@@ -129,9 +135,8 @@ def main(
             sides.append(_Side(cluster, cluster.serving()[0].pids, guide_programs(scratch, tree)))
         numbers = ("this tree", commit, "ratio")
         table = AutoFitTable(("median", *numbers), numbers=numbers)
-        for row in _rounds(
-            sides, _cpu if only is Measure.CPU else partial(_overload, takes), rounds
-        ):
+        trial = partial(_cpu, rate) if only is Measure.CPU else partial(_overload, takes)
+        for row in _rounds(sides, trial, rounds):
             table.add_row(*row)
     Console().print(table)
     print_raw("A ratio is the median of the rounds' ratios, with their range.")

@@ -42,7 +42,7 @@ SMALLEST_RUNS = {
     "hardening": ("", "| instructions per call |", "valgrind"),
     "hosts.story": ("", "the stolen file's access", ""),
     "large": ("--documents 4", "export and load: ok", ""),
-    "logins.against": ("HEAD --rounds 1", "CPU µs", "node"),
+    "logins.against": ("HEAD --rounds 1 --rate 10", "CPU µs", "node"),
     "mutants": ("--at kvnode/coordinator/quorum.py --count 1 --minutes 0.2", "mutant", ""),
     "package": ("", "dist/stele.pyz", ""),
     "programs": ("", "killed a1", "ccache haproxy npm"),

@@ -7,11 +7,11 @@ has too many runs, they are merged into one run of the next level. Reading merge
 import heapq
 import marshal
 from collections.abc import Iterable, Iterator
+from compression import zstd
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
 from cluster.spool import Spool
-from cluster.zstd import zstd
 
 #: A sort key of strings and numbers, and a value.
 Row = tuple[tuple[Any, ...], bytes]

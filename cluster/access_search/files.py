@@ -7,6 +7,7 @@ import shutil
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from compression import zstd
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from io import BufferedIOBase
@@ -19,7 +20,6 @@ from cluster.access_search.parsing import FoundLine, parse_lines
 from cluster.access_search.selection import Selection
 from cluster.errors import CommandError
 from cluster.spool import Spool, SpooledFile
-from cluster.zstd import zstd
 from kvnode.security.identity import is_valid_name
 
 _DECOMPRESSOR_BY_MAGIC: Final[Mapping[bytes, Callable[[IO[bytes]], BufferedIOBase]]] = {

@@ -17,6 +17,7 @@ import struct
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
+from compression import zstd
 from contextlib import ExitStack
 from functools import partial
 from gzip import BadGzipFile, GzipFile
@@ -43,7 +44,6 @@ from cluster.loading.documents import (
 )
 from cluster.loading.fields import Record
 from cluster.loading.formats import InputOptions
-from cluster.zstd import zstd
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.model.subjects import SUBJECTS_PER_DOCUMENT_MAX

@@ -5,6 +5,7 @@ import json
 import pickle
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
+from compression import zstd
 from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
@@ -13,7 +14,6 @@ import msgspec
 
 from cluster.audit.sealed import Decrypter, Keys
 from cluster.key_sources import find_node_keys
-from cluster.zstd import zstd
 from kvnode.config.secret import read_secret
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import decode

@@ -26,9 +26,8 @@ _SETTINGS: Final = {
 }
 #: Prints the people whose content is in any layer of the backup. Fails if a file is not encrypted.
 _SEARCH_BACKUP: Final = """
-import importlib, pathlib, pyrage, re, sys
-package = "backports" if sys.version_info < (3, 14) else "compression"
-zstd = importlib.import_module(f"{package}.zstd")
+import pathlib, pyrage, re
+from compression import zstd
 keys = re.findall("AGE-SECRET-KEY-.*", pathlib.Path("/operator/backup.key").read_text())
 identities = [*map(pyrage.x25519.Identity.from_str, keys)]
 files = pathlib.Path("/backup").glob("*/*.records/*")

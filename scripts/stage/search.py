@@ -12,12 +12,12 @@ import base64
 import hashlib
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from compression import zstd
 from pathlib import Path
 from typing import Final, TypeVar
 
 from cluster.audit import search as auditor
 from cluster.key_sources import find_node_keys
-from cluster.zstd import zstd
 from scripts.stage.backups import decrypt_backup_file
 from scripts.stage.cluster import ClusterError
 

@@ -7,9 +7,10 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
+from kvnode.storage.migration import read_identity
+
 from kvnode.storage.database import can_open_read_only, open_database
 from kvnode.storage.keys import WRAPPED_KEY_RING_KEY
-from kvnode.storage.migration import read_identity
 from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.replacement import truncate_torn_writes
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES

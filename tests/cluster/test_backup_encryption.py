@@ -6,10 +6,10 @@ import re
 import shutil
 import subprocess
 import sys
+from compression import zstd
 
 import pytest
 
-from cluster.zstd import zstd
 from scripts.stage.cluster import wait_until
 from scripts.stage.releases import RELEASES
 from tests.cluster.hosts import Hosts

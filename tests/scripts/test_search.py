@@ -2,12 +2,12 @@
 
 import base64
 import json
+from compression import zstd
 from itertools import product
 from random import Random
 
 import pytest
 
-from cluster.zstd import zstd
 from scripts.erasure.traces import TraceIndex
 
 # The first use compiles the search.

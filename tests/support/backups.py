@@ -1,6 +1,7 @@
 """Builds synthetic backups without a cluster."""
 
 import hashlib
+from compression import zstd
 
 import msgspec
 
@@ -14,7 +15,6 @@ from cluster.backup.format.manifest import (
 )
 from cluster.backup.keys.key_file import generate_key, parse_keys
 from cluster.backup.storage.backends import DirectoryStorage
-from cluster.zstd import zstd
 from kvnode.services.backup.lines import required_record_version
 from kvnode.topology.ids import parse_document_id, partition_of
 

@@ -4,11 +4,11 @@ A frame can be read up to the block that has its first fault, and the next frame
 """
 
 from collections.abc import Generator, Iterable, Iterator
+from compression import zstd
 from itertools import groupby
 from typing import Final
 
 from cluster.spool import Spool
-from cluster.zstd import zstd
 
 ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 _READ_BYTES: Final = 64 * 1024

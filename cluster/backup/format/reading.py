@@ -15,6 +15,7 @@ import heapq
 import tarfile
 import zlib
 from collections.abc import Iterator, Mapping
+from compression import zstd
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from io import BufferedReader
@@ -40,7 +41,6 @@ from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage.backends import BackupDamaged, BackupError, Storage, UnpackedStorage
 from cluster.spool import Spool, SpooledFile, SpoolError
-from cluster.zstd import zstd
 from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
 from kvnode.views.backup import BackupLine
 

@@ -16,6 +16,7 @@ Rules
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
+from compression import zstd
 from contextlib import suppress
 from io import SEEK_END, BytesIO
 from typing import IO, NamedTuple, TypeVar
@@ -32,7 +33,6 @@ from cluster.backup.keys.chunks import decrypt_chunks
 from cluster.backup.keys.encryption import CHUNK_BYTES, DecryptionError, decrypt
 from cluster.backup.storage.backends import BackupDamaged
 from cluster.spool import Spool, SpooledFile, SpoolError
-from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of
 from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.topology.ids import partition_of

@@ -23,6 +23,7 @@ Rules
 import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from compression import zstd
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -50,7 +51,6 @@ from cluster.backup.storage.backends import (
     Storage,
 )
 from cluster.spool import Spool
-from cluster.zstd import zstd
 from kvnode.services.backup.lines import required_record_version
 from kvnode.views.backup import BackupLine, MerkleTreeRange
 

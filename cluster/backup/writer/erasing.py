@@ -33,6 +33,7 @@ Rules
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from compression import zstd
 from itertools import dropwhile, groupby
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -59,7 +60,6 @@ from cluster.backup.format.writing import (
 from cluster.backup.steps import LINES_PER_STEP, Steps
 from cluster.backup.storage.backends import BackupError, next_revision_name
 from cluster.spool import Spool
-from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, leaf_number_of
 from kvnode.services.backup.lines import line_to_record, required_record_version
 from kvnode.views.backup import (

@@ -19,13 +19,13 @@ I108  Beside a cluster that has lost the backup's documents, the follower change
 
 import hashlib
 import json
+from compression import zstd
 from copy import copy
 from math import inf
 from typing import NamedTuple
 from uuid import UUID
 
 from cluster.backup.format import writing
-from cluster.zstd import zstd
 from kvnode.model.record import Create, Tombstone
 from kvnode.topology.ids import is_derived_from_key, is_secret_id
 from tests.simulation.checker.generations import names

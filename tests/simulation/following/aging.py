@@ -8,13 +8,13 @@ I114  A backup drops a tombstone only after every document that it hides has exp
 
 import asyncio
 import json
+from compression import zstd
 from contextlib import closing
 from math import inf
 from typing import NamedTuple
 from uuid import UUID
 
 from cluster.backup.format.generations import CLOCK_SKEW_ALLOWANCE_MS
-from cluster.zstd import zstd
 from kvnode.model.record import Create
 from tests.simulation import commands
 from tests.simulation.admin import admin_api_of

@@ -7,6 +7,7 @@ I113  A verification passes only with the files and the key that a restore accep
 """
 
 import json
+from compression import zstd
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,7 +20,6 @@ from cluster.backup.restore import driver, salvaging, startup, verifying
 from cluster.backup.storage.backends import UnpackedStorage
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
-from cluster.zstd import zstd
 from kvnode.topology.ids import fingerprint_secret
 from tests.simulation.following.target import Target, TargetStorage
 from tests.simulation.invariants import BOUNDS

@@ -8,6 +8,7 @@ import lzma
 import random
 import tempfile
 import zlib
+from compression import zstd
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +20,6 @@ from hypothesis import strategies as st
 from cluster.access_search.files import search_files
 from cluster.access_search.selection import Selection
 from cluster.access_search.verdict import judge
-from cluster.zstd import zstd
 from kvnode.access_log import Access, AccessLog, Actor, Trail
 from kvnode.views.access_log import AccessLogState
 from tests.support.access_logs import HASHER, hash_of_subject

@@ -8,6 +8,7 @@ import os
 import sys
 import time
 import tracemalloc
+from compression import zstd
 from contextlib import closing
 from pathlib import Path
 
@@ -33,7 +34,6 @@ from cluster.loading.files import (
 )
 from cluster.loading.formats import InputFormat, InputOptions
 from cluster.terminal import create_console, print_text
-from cluster.zstd import zstd
 from docservice.client.arguments import TTL_SECONDS_MAX
 from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX as CONTENT_BYTES_MAX
 from tests.support.loading import read_items, reason_of

@@ -6,6 +6,7 @@ import io
 import lzma
 import tarfile
 from collections import Counter
+from compression import zstd
 from datetime import UTC, datetime
 from random import Random
 from types import SimpleNamespace
@@ -33,7 +34,6 @@ from cluster.errors import UsageError
 from cluster.loading import sending
 from cluster.loading.documents import Document, FilePosition, RejectedInputs
 from cluster.loading.sending import Loader
-from cluster.zstd import zstd
 from docservice.client.errors import Deleted, NotFound, refusal
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
 from kvnode.views.backup import RECORDS_PER_RESTORE_BATCH_MAX, BackupLine, RestoreResult

@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -92,8 +91,6 @@ def add_layer(directory, manifest, found, places=None):
 def page_reader():
     page = Path(backup.__file__).with_name("FORMAT.md").read_text()
     (code,) = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)
-    if sys.version_info >= (3, 14):  # as the page instructs
-        code = code.replace("from backports import zstd", "from compression import zstd")
     names = {}
     exec(code, names)
     return names["read"]

@@ -1,12 +1,12 @@
 """Reading resumes at the next frame, and marks every place where lines are missing."""
 
+from compression import zstd
 from random import Random
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.backup.format.frames import decompress_lines
-from cluster.zstd import zstd
 
 _CHANCE = Random(0)
 FRAME_LINES = [

@@ -1,5 +1,6 @@
 """Which lines of a damaged file count as authentic, and which as the last of their id."""
 
+from compression import zstd
 from random import Random
 
 import msgspec
@@ -11,7 +12,6 @@ from cluster.backup.format.index import KEY_SUMMARIES_FAMILY
 from cluster.backup.format.reading import document_id_of, open_backup, read_lines
 from cluster.backup.format.rescuing import live_ids, rescue
 from cluster.backup.storage.backends import DirectoryStorage
-from cluster.zstd import zstd
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, BackupLine
 from tests.suites import TESTS
 from tests.support.layered_backups import LayeredBackup, deleted, documents

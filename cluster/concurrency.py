@@ -7,7 +7,7 @@ from typing import TypeVar
 _Item = TypeVar("_Item")
 
 
-async def for_each_concurrently(
+async def for_each_concurrently[_Item](
     function: Callable[[_Item], Awaitable[None]], items: Iterable[_Item], concurrency: int
 ) -> None:
     """Process all items, ``concurrency`` at a time. The first error cancels the rest."""

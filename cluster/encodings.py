@@ -70,7 +70,7 @@ def canonical_encoding(name: str | None) -> str | None:
         canonical = codecs.lookup(name).name.replace("_", "-")
         # Raises LookupError for codecs that do not produce text, such as hex.
         bytes(4).decode(canonical, errors="replace")
-    except (LookupError, ValueError, UnicodeError):
+    except LookupError, ValueError, UnicodeError:
         canonical = "undefined"
     if canonical in _CODECS_UNSUITABLE_FOR_FILES:
         raise UsageError(

@@ -47,7 +47,7 @@ class Partitioning(NamedTuple):
     purge_bucket_s: float
 
     @classmethod
-    def of(cls, settings: ClusterSettings) -> "Partitioning":
+    def of(cls, settings: ClusterSettings) -> Partitioning:
         return cls(settings.replication.partitions, settings.lifecycle.purge_bucket_s)
 
 

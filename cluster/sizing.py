@@ -108,7 +108,7 @@ class Workload(NamedTuple):
         """The creates, takes and deletes of short-lived documents."""
         return self.short_lived_per_s + self.takes_per_s
 
-    def divided_among_clusters(self, clusters: int) -> "Workload":
+    def divided_among_clusters(self, clusters: int) -> Workload:
         return self._replace(
             reads_per_s=self.reads_per_s / clusters,
             writes_per_s=self.writes_per_s / clusters,

@@ -54,7 +54,7 @@ class _Seekable(RawIOBase):
         self._position += len(content)
         return content
 
-    def readinto(self, buffer: "WriteableBuffer", /) -> int:
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
         view = memoryview(buffer)
         content = self.read(len(view))
         view[: len(content)] = content
@@ -87,7 +87,7 @@ class Spool(_Seekable):
     def writable(self) -> bool:
         return True
 
-    def write(self, content: "ReadableBuffer", /) -> int:
+    def write(self, content: ReadableBuffer, /) -> int:
         """Append to the spool, whatever the position."""
         encrypted = self._apply_key_stream(self.size, bytes(content))
         with self._name_directory_in_errors():

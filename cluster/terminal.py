@@ -35,7 +35,7 @@ class Report(Protocol):
     """Where long-running work shows its progress and its warnings."""
 
     @property
-    def console(self) -> "Console":
+    def console(self) -> Console:
         """The console for progress bars."""
 
     def report(self, text: str) -> None:
@@ -45,7 +45,7 @@ class Report(Protocol):
         """Print a warning."""
 
 
-def create_console(*, stderr: bool = False) -> "Console":
+def create_console(*, stderr: bool = False) -> Console:
     """Create a rich console that prints to stdout, or to stderr if ``stderr`` is set."""
     from rich.console import Console
 
@@ -73,7 +73,7 @@ def watch(
 
 
 @contextmanager
-def live_display() -> Iterator[Callable[["RenderableType"], None]]:
+def live_display() -> Iterator[Callable[[RenderableType], None]]:
     """Yield a function that displays its argument in place of the previous output.
 
     In a pipe or a dumb terminal, the function appends to the output instead.
@@ -94,7 +94,7 @@ ProgressCallback = Callable[..., None]
 
 
 @contextmanager
-def progress_bars(console: "Console") -> Iterator[Callable[[str, int], ProgressCallback]]:
+def progress_bars(console: Console) -> Iterator[Callable[[str, int], ProgressCallback]]:
     """Yield a function ``start_bar(name, total)`` that starts a progress bar.
 
     The bar shows documents per second and the remaining time. It is shown only on a terminal.
@@ -121,7 +121,7 @@ def progress_bars(console: "Console") -> Iterator[Callable[[str, int], ProgressC
 
 
 @contextmanager
-def step_progress_bar(console: "Console") -> Iterator[Callable[[str, float], None]]:
+def step_progress_bar(console: Console) -> Iterator[Callable[[str, float], None]]:
     """Yield a function that shows a step's name and its progress, from 0 to 1, on a terminal."""
     from rich.progress import Progress
 
@@ -173,7 +173,7 @@ def escape_control_characters(text: str) -> str:
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
-def print_text(console: "Console", text: str) -> None:
+def print_text(console: Console, text: str) -> None:
     """Print text without interpreting markup. Lines are wrapped only on a terminal."""
     text = redactor().redact_message(text)
     wrapped_text = wrap_text(text, console.width) if console.is_terminal else text

@@ -283,7 +283,7 @@ def _in_zone(typed: str, wall: datetime, zone: tzinfo | None) -> int:
     """Return the Unix time at which a zone's clocks show ``wall``."""
     try:
         first, second = (wall.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise _not_a_time(typed) from None
     if first != second:
         reason = f"the clocks of that zone {'repeat' if first < second else 'skip'} that time"

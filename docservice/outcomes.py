@@ -73,14 +73,14 @@ class SessionUnreachable(Unavailable):
     code = "session-unreachable"
 
     @classmethod
-    def caused_by(cls, error: Unavailable) -> "SessionUnreachable":
+    def caused_by(cls, error: Unavailable) -> SessionUnreachable:
         """Convert the error of a read whose session has seen the document."""
         converted = cls(error.detail, acked=error.acked, required=error.required)
         converted.out_of_service = error.out_of_service
         return converted
 
     @classmethod
-    def in_transit(cls, acked: int, required: int) -> "SessionUnreachable":
+    def in_transit(cls, acked: int, required: int) -> SessionUnreachable:
         """Return the error for replicas that have responded, but lack the session's document."""
         return cls(
             "the session token shows a state of the document that has not yet reached any of the "

@@ -89,7 +89,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 class OpenSpan:
     """A span that has started and not yet finished."""
 
-    tracer: "Tracer"
+    tracer: Tracer
     #: The ids of the trace and of this span.
     context: bytes
     parent_id: bytes
@@ -112,7 +112,7 @@ class OpenSpan:
 
     def start_child(
         self, name: str, kind: SpanKind = "internal", **attributes: AttributeValue
-    ) -> "OpenSpan":
+    ) -> OpenSpan:
         """Start a child span on this node. It may outlive its parent."""
         tracer = self.tracer
         context = self.trace_id + tracer.entropy.random_bytes(SPAN_ID_BYTES)

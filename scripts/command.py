@@ -12,7 +12,7 @@ from cluster.errors import Interrupted
 _P = ParamSpec("_P")
 
 
-def run(name: str, command: Callable[_P, None]) -> None:
+def run[**_P](name: str, command: Callable[_P, None]) -> None:
     """Parse the command line and call ``command``, whose parameters define the options.
 
     Ctrl-C and SIGTERM exit with code 130, after the command's ``finally`` blocks have cleaned up.
@@ -23,7 +23,7 @@ def run(name: str, command: Callable[_P, None]) -> None:
     def interruptible(*arguments: _P.args, **options: _P.kwargs) -> None:
         try:
             command(*arguments, **options)
-        except (KeyboardInterrupt, Interrupted):
+        except KeyboardInterrupt, Interrupted:
             typer.echo(f"{name}: interrupted; all started processes were stopped.", err=True)
             raise typer.Exit(130) from None
 

@@ -55,7 +55,7 @@ class _Clients:
         try:
             async with self._session.request(method, f"/objects/{key}", data=value) as response:
                 status, text = response.status, await response.text()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             status, text = 0, ""
         self.counts["failed"] += not 0 < status < 500
         return status, text

@@ -66,7 +66,7 @@ def _parse_unchanged(raw: bytes) -> FoundLine | None:
     """The fast path, for a line that no shipper has encoded again."""
     try:
         return FoundLine(_decode_line(raw), raw.rstrip()) if _UNCHANGED.match(raw) else None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
 
 

@@ -241,7 +241,7 @@ def _raise_if_certificate_rejected(node: NodeSettings, timeout_s: float) -> None
 
     try:
         date = parsedate_tz(fetch_date(client_context(file.authority, allow_expired=True)))
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         # The certificate is not the cause, and the caller reports the original error.
         return
     try:
@@ -323,7 +323,7 @@ def open_response(
             connection.close()
 
 
-def send(
+def send[_Response](
     node: NodeSettings,
     request: Request[_Response],
     timeout_s: float | None = None,

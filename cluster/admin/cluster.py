@@ -50,7 +50,7 @@ class ClusterDenied(ClusterUnreachable):
     """Nodes are running, but they reject the operator or belong to another cluster."""
 
 
-class Responses(NamedTuple, Generic[_Result]):
+class Responses[_Result](NamedTuple):
     """The results of sending a request to several nodes, by node id."""
 
     received: dict[str, _Result]
@@ -283,7 +283,9 @@ class Cluster:
         return self.has_just_failed(node.id), not is_preferred, not self._is_ready(node)
 
 
-def map_in_threads(function: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+def map_in_threads[_Item, _Result](
+    function: Callable[[_Item], _Result], items: Sequence[_Item]
+) -> list[_Result]:
     """Apply a function to all items in threads, and return the results in order."""
     with ThreadPoolExecutor(max_workers=min(len(items) or 1, _CONCURRENCY_MAX)) as pool:
         return list(pool.map(function, items))

@@ -41,7 +41,7 @@ T = TypeVar("T", bound=Hashable)
 
 
 @dataclass
-class FileResult(Generic[T]):
+class FileResult[T: Hashable]:
     """What one file contains."""
 
     plaintext: set[T] = field(default_factory=set)
@@ -56,7 +56,7 @@ class FileResult(Generic[T]):
 
 
 @dataclass
-class AuditResult(Generic[T]):
+class AuditResult[T: Hashable]:
     """What a directory contains."""
 
     files: dict[Path, FileResult[T]]
@@ -66,7 +66,7 @@ class AuditResult(Generic[T]):
     missing_node_keys: set[str]
 
 
-def audit(
+def audit[T: Hashable](
     directory: Path,
     find: Callable[[bytes], Iterable[T]],
     longest: int,
@@ -182,7 +182,7 @@ def _is_log(path: Path) -> bool:
     return path.suffix == ".log" or path.name.startswith("MANIFEST-")
 
 
-def _search_file(
+def _search_file[T: Hashable](
     path: Path, keys: Keys, find: Callable[[bytes], Iterable[T]], longest: int
 ) -> FileResult[T]:
     result, decrypter = FileResult[T](), Decrypter(keys)
@@ -221,7 +221,7 @@ def _search_file(
     return result
 
 
-def _find_gaps(directory: Path, results: dict[Path, FileResult[T]]) -> dict[Path, str]:
+def _find_gaps[T: Hashable](directory: Path, results: dict[Path, FileResult[T]]) -> dict[Path, str]:
     """Return the reasons why finding nothing in these files would prove too little."""
     gaps = {path: result.problem for path, result in results.items() if result.problem}
     for path, result in results.items():

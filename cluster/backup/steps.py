@@ -10,7 +10,7 @@ Steps = Generator[None, None, _Result]
 LINES_PER_STEP: Final = 10_000
 
 
-def run_steps(steps: Steps[_Result]) -> _Result:
+def run_steps[_Result](steps: Steps[_Result]) -> _Result:
     """Do all the work without a pause, and return its result."""
     while True:
         try:

@@ -129,7 +129,7 @@ def _query_members(call: Invocation) -> Members | None:
         states = call.cluster.try_each(
             lambda node: api.send(node, routes.ACCESS_LOG(), PROBE_TIMEOUT_S), roster.current
         ).received
-    except (CommandError, ConfigError, OSError):
+    except CommandError, ConfigError, OSError:
         # Logs can be searched without their cluster, and the verdict then has a warning.
         return None
     names = (*(node.id for node in roster.current), *roster.without_address)

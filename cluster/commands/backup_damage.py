@@ -65,7 +65,7 @@ def record_verification(
 def _is_of_this_cluster(call: Invocation, manifest: Manifest) -> bool:
     try:
         return call.var.has_cluster() and manifest.cluster_id == call.cluster.file.cluster_id
-    except (CommandError, ConfigError):
+    except CommandError, ConfigError:
         # The attempt to record the damage reports this error.
         return True
 

@@ -411,7 +411,7 @@ def _print_layout(
             call.report(f"staged: {', '.join(phrases)}")
 
 
-def _partition_share_table(
+def _partition_share_table[_MemberCounts: MemberPartitionCounts](
     members: Sequence[_MemberCounts],
     region: str,
     extra_columns: Mapping[str, Callable[[Sequence[_MemberCounts]], str]],
@@ -443,7 +443,9 @@ def _partition_share_table(
     )
 
 
-def _describe_joins_and_leaves(members: Sequence[_MemberCounts]) -> str:
+def _describe_joins_and_leaves[_MemberCounts: MemberPartitionCounts](
+    members: Sequence[_MemberCounts],
+) -> str:
     """Describe which nodes join or leave, such as ``a7 joins; a1, a2, a3 and 4 more leave``."""
     phrases = []
     for verb, names in (

@@ -189,7 +189,7 @@ def _read_usages(file: Path) -> list[KeyUsage]:
         content = sys.stdin.buffer.read(_STATUS_BYTES_MAX)
     try:
         status = msgspec.json.decode(content, type=_Status)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise UsageError(
             "the input of --status is not a cluster's status, so nothing was changed. Pass the "
             "output of `stele status -o json`, from this release."

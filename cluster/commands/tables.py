@@ -128,7 +128,7 @@ class AutoFitTable:
         yield table
 
 
-def node_table(
+def node_table[_Item](
     items: Sequence[_Item],
     locate: Callable[[_Item], tuple[str, str, str]],
     columns: Mapping[str, Callable[[Sequence[_Item]], str | Text]],
@@ -158,7 +158,7 @@ def node_table(
     return AutoFitTable([*head, *columns], rows, numbers, optional_columns)
 
 
-def _group_by_zone(
+def _group_by_zone[_Item](
     items: Iterable[_Item], locate: Callable[[_Item], tuple[str, str, str]]
 ) -> Iterator[tuple[tuple[str, str], list[_Item]]]:
     """Group items by region and zone, or by region only if there are too many zones."""

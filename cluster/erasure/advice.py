@@ -45,7 +45,7 @@ def advice_if_not_found(has_tenants: bool) -> str:
 
 
 def list_pending_steps(
-    receipt: "Receipt", has_tenants: bool, how_to_repeat: str, backup_reminder: str = ""
+    receipt: Receipt, has_tenants: bool, how_to_repeat: str, backup_reminder: str = ""
 ) -> list[str]:
     """Return the problems of an erasure with their remedies, and a reminder of backups."""
     steps = [f"Stopped early: {receipt.error}."] if receipt.error else []
@@ -67,13 +67,13 @@ def list_pending_steps(
     return steps
 
 
-def is_worth_repeating(receipt: "Receipt") -> bool:
+def is_worth_repeating(receipt: Receipt) -> bool:
     """Return whether an erasure is incomplete because of the state of the nodes."""
     obstacles = receipt.obstacles & {"stopped", "failed", "unconfirmed", "unwiped"}
     return bool(obstacles) and not receipt.dry_run
 
 
-def _describe_targets(receipt: "Receipt", has_tenants: bool) -> Iterator[str]:
+def _describe_targets(receipt: Receipt, has_tenants: bool) -> Iterator[str]:
     failed = _group((item.id, item.error) for item in receipt.documents if item.error)
     for error, ids in list(failed.items())[:_SHOWN_ERRORS_MAX]:
         more = f" and {format_count(len(ids) - 1, 'other document')}" * (len(ids) > 1)
@@ -106,7 +106,7 @@ def _describe_targets(receipt: "Receipt", has_tenants: bool) -> Iterator[str]:
         )
 
 
-def _describe_remaining(receipt: "Receipt") -> Iterator[str]:
+def _describe_remaining(receipt: Receipt) -> Iterator[str]:
     if count := sum(target.remaining or 0 for target in receipt.targets):
         yield (
             f"{format_count(count, 'document remains', 'documents remain')} with a later date than "
@@ -152,7 +152,7 @@ def _describe_unfinished(state: str, names: Sequence[str], reason: str, dry_run:
     return f"{nodes} could not finish ({reason}). See `stele doctor`."
 
 
-def _remind_of_backups(receipt: "Receipt") -> str:
+def _remind_of_backups(receipt: Receipt) -> str:
     if receipt.backed_up:
         return (
             "No restore of the followed backup brings the documents back, and its next hourly "

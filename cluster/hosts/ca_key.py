@@ -57,7 +57,7 @@ class CaKeyFile(
             raise ValueError(f"its keys do not match {self.stage}")
 
     @classmethod
-    def generate(cls, identity: ClusterIdentity, name: str) -> "CaKeyFile":
+    def generate(cls, identity: ClusterIdentity, name: str) -> CaKeyFile:
         """Create a CA for a cluster. ``name`` becomes part of the CA's name."""
         from kvnode.security.authority import new_certificate_authority
 
@@ -73,7 +73,7 @@ class CaKeyFile(
         )
 
     @classmethod
-    def read(cls, path: Path) -> "CaKeyFile":
+    def read(cls, path: Path) -> CaKeyFile:
         """Read the file. Raises UsageError or ConfigError."""
         try:
             return msgspec.convert(parse_toml(read_text(path), path), cls)
@@ -100,13 +100,13 @@ class CaKeyFile(
         authority = self.previous_certificate + self.certificate
         return Trust(self.stage, authority, tuple(filter(None, signing)))
 
-    def generate_successor(self, cluster_id: str, name: str) -> "CaKeyFile":
+    def generate_successor(self, cluster_id: str, name: str) -> CaKeyFile:
         """Create the CA and the signing secret of the next generation."""
         signing_secret = secrets.token_hex(SECRET_BYTES)
         identity = ClusterIdentity(cluster_id, self.secret, self.generation + 1, signing_secret)
         return self.generate(identity, name)
 
-    def overlapping_with(self, successor: "CaKeyFile") -> "CaKeyFile":
+    def overlapping_with(self, successor: CaKeyFile) -> CaKeyFile:
         """Return the first stage of a rotation from this generation to that of ``successor``."""
         return replace(
             successor,
@@ -116,7 +116,7 @@ class CaKeyFile(
             previous_signing_secret=self.signing_secret or self.secret,
         )
 
-    def in_next_phase(self) -> "CaKeyFile":
+    def in_next_phase(self) -> CaKeyFile:
         if self.phase == "overlap":
             return replace(self, phase="switching")
         return CaKeyFile(

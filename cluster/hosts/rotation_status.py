@@ -262,6 +262,6 @@ def fetch_presented_certificate(node: NodeSettings, timeout_s: float) -> str:
     try:
         certificate = ssl.get_server_certificate((node.host, node.ops_port), timeout=timeout_s)
         subject = authority.certificate_subject(certificate)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return certificate if subject == ("node", node.cluster_id, node.id) else ""

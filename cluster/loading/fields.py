@@ -543,7 +543,7 @@ def _parse_attributes_text(text: str) -> object:
         try:
             with warnings.catch_warnings(action="ignore"):
                 return parse(text)
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             continue
     return text
 

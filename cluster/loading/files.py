@@ -88,7 +88,7 @@ class InputFile:
     """
 
     def __init__(
-        self, path: Path, name: str = "", spool: "Spool | bytes | None" = None, key: str = ""
+        self, path: Path, name: str = "", spool: Spool | bytes | None = None, key: str = ""
     ) -> None:
         self.key = key
         self.name = name or str(path)
@@ -132,7 +132,7 @@ def copy_pipe_to_temporary_file(name: str, stream: BinaryIO) -> InputFile:
     return SkippedInputFile(UnreadableFile(FilePosition(name), problem))
 
 
-def _write_spool(blocks: Iterable[bytes]) -> "Spool":
+def _write_spool(blocks: Iterable[bytes]) -> Spool:
     """Raises UnreadableFileError, or OSError if the blocks cannot be read."""
     from cluster.spool import Spool, SpoolError
 

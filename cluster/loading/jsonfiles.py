@@ -54,7 +54,7 @@ def is_complete_object(line: bytes) -> bool:
     try:
         text = line.strip().removeprefix(RECORD_SEPARATOR).removesuffix(b",")
         return isinstance(msgspec.json.decode(text), dict)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return False
 
 

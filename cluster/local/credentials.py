@@ -102,7 +102,7 @@ def authority_file(var: ClusterDirectory) -> Path:
     return var.credentials.root / CA_CERTIFICATE_FILE
 
 
-def prepare_load_balancer_files(var: ClusterDirectory) -> "LoadBalancerTlsFiles":
+def prepare_load_balancer_files(var: ClusterDirectory) -> LoadBalancerTlsFiles:
     """Return the load balancer's TLS files. It presents the certificate in [tls], if one is set."""
     from cluster.edge.policy import LoadBalancerTlsFiles  # noqa: PLC0415 (slow to import)
 

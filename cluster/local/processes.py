@@ -177,7 +177,7 @@ def file_lock_holder_pid(file: Path) -> int | None:
             kind, *_, pid = map(
                 int, _FLOCK_STRUCT.unpack(fcntl.fcntl(opened, fcntl.F_GETLK, query))
             )
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except PermissionError as error:
         raise ProcessInaccessible(
@@ -214,7 +214,7 @@ def read_pid_file(var: ClusterDirectory, name: str) -> int | None:
     """Return the pid in a process's pid file, or None if the file is missing or empty."""
     try:
         return int(var.pid_file(name).read_bytes()) or None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -270,7 +270,7 @@ def recoverable_damaged_databases(var: ClusterDirectory, node: str) -> tuple[str
             timeout=_DATABASE_INSPECTION_TIMEOUT_S,
         )
         return tuple(json.loads(completed.stdout))
-    except (subprocess.TimeoutExpired, ValueError):
+    except subprocess.TimeoutExpired, ValueError:
         return ()
 
 

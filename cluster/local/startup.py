@@ -222,7 +222,7 @@ def describe_unready_processes(pending: Sequence[StartingProcess]) -> str:
 def wait_until_ready(
     starting: Sequence[StartingProcess],
     timeout_s: float,
-    console: "Console",
+    console: Console,
     *,
     wait_for_membership: bool = False,
     extend_on_progress: bool = False,
@@ -287,7 +287,7 @@ def wait_until_ready(
 def wait_for_remote_nodes(
     nodes: Sequence[NodeSettings],
     advice: str,
-    console: "Console",
+    console: Console,
     *,
     wait_for_membership: bool = True,
 ) -> None:

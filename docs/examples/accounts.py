@@ -43,7 +43,7 @@ class Accounts:
         """Return the user, or None. Any guess uses the code up, so it allows only one login."""
         try:
             expected, user = self.store.secrets.take(ticket, purpose="login").data.split(b" ", 1)
-        except (stele.InvalidTicket, stele.Deleted, stele.TakeOutcomeUnknown):
+        except stele.InvalidTicket, stele.Deleted, stele.TakeOutcomeUnknown:
             return None
         is_right = secrets.compare_digest(expected, code.encode(errors="replace"))
         return user.decode() if is_right and user.decode() not in self.deletions else None
@@ -87,7 +87,7 @@ class Accounts:
                 self.deletions[user] = erasure.id
 
 
-def until_known(call: Callable[[], T], attempts: int = 4) -> T:
+def until_known[T](call: Callable[[], T], attempts: int = 4) -> T:
     """Repeat a call whose outcome is unknown. The client leaves this decision to its caller."""
     for _ in range(attempts - 1):
         try:

@@ -22,7 +22,7 @@ def service(url: str = "http://127.0.0.1:8080") -> FastAPI:
     def reveal(ticket: str) -> PlainTextResponse:
         try:
             return PlainTextResponse(store.secrets.take(ticket, purpose="share").data)
-        except (stele.Deleted, stele.InvalidTicket):
+        except stele.Deleted, stele.InvalidTicket:
             return PlainTextResponse("This secret was already read, or has expired.", 410)
         except stele.TakeOutcomeUnknown:
             return PlainTextResponse("This secret may be lost. Ask for a new one.", 504)

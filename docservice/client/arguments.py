@@ -201,14 +201,14 @@ def number(value: object, name: str, *, zero: bool = False) -> float:
     return float(value)
 
 
-def instance(value: object, name: str, kind: type[T]) -> T:
+def instance[T](value: object, name: str, kind: type[T]) -> T:
     """Return a value if it is an instance of ``kind``. Raises TypeError."""
     if not isinstance(value, kind):
         raise wrong(value, name, expected=kind.__name__)
     return value
 
 
-def callback(value: Callable[..., T] | None, name: str) -> Callable[..., T] | None:
+def callback[T](value: Callable[..., T] | None, name: str) -> Callable[..., T] | None:
     """Return a value if it is callable or None. Raises TypeError."""
     if value is not None and not callable(value):
         raise wrong(value, name, expected="a function")

@@ -91,7 +91,7 @@ class _Binary:
         return content if isinstance(content, str) else BinaryContent(content)
 
 
-def _as_dataclass(cls: _Class) -> _Class:
+def _as_dataclass[_Class: type[ExtendedDocument] | type[TakenSecret]](cls: _Class) -> _Class:
     dataclass(init=False, repr=False, eq=False, match_args=False)(cls)
     changed: Any = cls
     # In the class body, the property would count as the field's default value.

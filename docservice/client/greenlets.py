@@ -26,12 +26,12 @@ def new_event() -> threading.Event:
     return cast("threading.Event", module.Event())
 
 
-def new_queue() -> "queue.Queue[Any]":
+def new_queue() -> queue.Queue[Any]:
     module = import_module("gevent.queue") if is_needed() else queue
     return cast("queue.Queue[Any]", module.Queue())
 
 
-def new_condition(lock: "threading.RLock") -> threading.Condition:
+def new_condition(lock: threading.RLock) -> threading.Condition:
     return _GreenletCondition(lock) if is_needed() else threading.Condition(lock)
 
 
@@ -44,7 +44,7 @@ def belongs_to_other_thread(connected: object) -> bool:
 class _GreenletCondition(threading.Condition):
     """A condition whose waiters let other greenlets run. gevent has none of its own."""
 
-    def __init__(self, lock: "threading.RLock") -> None:
+    def __init__(self, lock: threading.RLock) -> None:
         super().__init__(lock)
         self._notified = new_event()
 

@@ -36,7 +36,7 @@ class Racer:
             self.wake()
 
     @coroutine
-    def leave_thread(self) -> Generator[None, None, None]:
+    def leave_thread(self) -> Generator[None]:
         """Suspend a blocking attempt, so that its race continues it in a background thread."""
         self.patience_s = inf
         yield

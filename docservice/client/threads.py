@@ -27,7 +27,7 @@ if hasattr(os, "register_at_fork"):
     )
 
 
-class BackgroundCall(Generic[T]):
+class BackgroundCall[T]:
     """Runs a function in a daemon thread, with the caller's context variables.
 
     Where sockets cannot change their thread (``docservice.client.greenlets``), the function runs in
@@ -43,7 +43,7 @@ class BackgroundCall(Generic[T]):
         self._error: BaseException | None = None
         self._result: T
 
-    def start(self, on_done: Callable[["BackgroundCall[T]"], object] = id) -> "BackgroundCall[T]":
+    def start(self, on_done: Callable[[BackgroundCall[T]], object] = id) -> BackgroundCall[T]:
         """Start the call. When it has finished, its thread or greenlet calls ``on_done``."""
         if self._is_greenlet:
             sys.modules["gevent"].spawn(self._run, on_done)
@@ -73,7 +73,7 @@ class BackgroundCall(Generic[T]):
             raise self._error
         return self._result
 
-    def _run(self, on_done: Callable[["BackgroundCall[T]"], object]) -> None:
+    def _run(self, on_done: Callable[[BackgroundCall[T]], object]) -> None:
         try:
             self._result = self._context.run(self._function)
         except BaseException as error:  # noqa: BLE001 (``result`` raises it)

@@ -25,7 +25,7 @@ from kvnode.store import WriteOptions
 R = TypeVar("R")
 
 
-async def create_preferring_election(
+async def create_preferring_election[R](
     create_all: Callable[[Sequence[NewDocument], WriteOptions, float], Awaitable[Sequence[R]]],
     wanted: Sequence[NewDocument],
     options: WriteOptions,

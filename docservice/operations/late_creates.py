@@ -17,7 +17,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-async def create_unless_late(
+async def create_unless_late[T, R](
     create: Callable[[list[T], WriteOptions, float, int], Awaitable[Sequence[R | StoreError]]],
     now_ms: Callable[[], int],
     queued: list[tuple[T, ClientWait]],

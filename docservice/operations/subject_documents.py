@@ -160,7 +160,7 @@ class SubjectReader:
             options = _read_options(level, documents.copies)
             try:
                 return await documents.read(document_id, options, until_s, session)
-            except (DocumentNotFound, DocumentDeleted):
+            except DocumentNotFound, DocumentDeleted:
                 return None
             except Unavailable as error:
                 if is_last:
@@ -215,7 +215,7 @@ def _format_cursor(last_id: bytes, misses: _Misses, subject_hash: bytes) -> str:
 def _parse_cursor(cursor: str, subject_hash: bytes) -> tuple[bytes, _Misses]:
     try:
         last_id, *missed = _CURSOR_FIELDS.unpack(bytes.fromhex(cursor)[:-_CURSOR_CHECK_BYTES])
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         raise InvalidCursor from None
     last_id, misses = _switch_secret_mask(last_id, subject_hash), _Misses(*missed)
     if _format_cursor(last_id, misses, subject_hash) != cursor:

@@ -27,9 +27,9 @@ class PreparedGet(msgspec.Struct, eq=False):
     quota_account: QuotaAccount | None
     started_s: float
     #: Charges and counts the reply of a confirmed GET.
-    count: Callable[["PreparedGet", bytes], None]
+    count: Callable[[PreparedGet, bytes], None]
     #: Finishes an unconfirmed GET as a full read, counts it, and returns its reply.
-    resume: Callable[["PreparedGet"], Coroutine[Any, Any, bytes]]
+    resume: Callable[[PreparedGet], Coroutine[Any, Any, bytes]]
     #: Set only while the command waits for the confirmation.
     _on_reply: _OnReply | None = None
     _full_read: SuspendedCoroutine[bytes] | None = None

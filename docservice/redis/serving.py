@@ -67,7 +67,7 @@ class RedisPort:
         """
         try:
             await self._move(config.settings)
-        except (CannotStart, OSError):
+        except CannotStart, OSError:
             if not any(map(config.is_overridden, _PORT_KEYS)):
                 raise
         self._apply_settings(config)

@@ -124,7 +124,7 @@ class SteleCodesMixin:
         purpose = self._purpose(client.get_client_id())
         try:
             taken = self.stele_client.secrets.take(code, purpose=purpose)
-        except (NotFound, Deleted):
+        except NotFound, Deleted:
             return None
         except SteleError as error:
             raise _report(error) from error

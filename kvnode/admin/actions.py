@@ -149,7 +149,9 @@ def admin_routes(node: Node) -> Sequence[Route]:
     ]
 
 
-async def _start_durably(node: Node, start: Callable[[_Argument], Job], argument: _Argument) -> Job:
+async def _start_durably[_Argument](
+    node: Node, start: Callable[[_Argument], Job], argument: _Argument
+) -> Job:
     """Start a job that continues after a restart, and return it once a crash cannot undo that."""
     _refuse_if_disk_is_full(node)
     job = start(argument)

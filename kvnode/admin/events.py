@@ -123,7 +123,7 @@ class SseEndpoint:
         try:
             await response.prepare(request)
             await self._write_events(request, response)
-        except (ConnectionResetError, TimeoutError):
+        except ConnectionResetError, TimeoutError:
             # The reader has disconnected, or is too slow.
             if request.transport is not None:
                 request.transport.abort()

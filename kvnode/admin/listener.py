@@ -199,7 +199,7 @@ class AdminListener:
 
     async def start(
         self, host: str, port: int, on_refused: Callable[[str, str], None] = lambda *_: None
-    ) -> "AdminListener":
+    ) -> AdminListener:
         """Start listening. Raises OSError if the port is in use.
 
         ``on_refused`` is called with the client's address and the reason when a TLS handshake

@@ -51,7 +51,7 @@ class Substitutes:
         self._position = 0
 
     @classmethod
-    def of(cls, node: Node) -> "Substitutes":
+    def of(cls, node: Node) -> Substitutes:
         own = node.own_settings.node_id
 
         def peers() -> list[NodeSettings]:
@@ -98,5 +98,5 @@ async def _is_writable(node: Node, peer: NodeSettings) -> bool:
             ssl=tls or True,
         ) as response:
             return response.status == HTTPStatus.OK
-    except (aiohttp.ClientError, TimeoutError, ValueError):
+    except aiohttp.ClientError, TimeoutError, ValueError:
         return False

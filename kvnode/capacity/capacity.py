@@ -130,7 +130,7 @@ class Capacity:
             and self._has_available_memory(size)
         )
 
-    def reserve_for_record(self, size: int) -> "MemoryReservation | None":
+    def reserve_for_record(self, size: int) -> MemoryReservation | None:
         """Reserve memory for a request that has read a record of ``size`` bytes.
 
         The caller must keep the result for as long as it keeps the record. The result is None if
@@ -145,7 +145,7 @@ class Capacity:
             raise ShortOfMemory
         return memory
 
-    def count_record(self, size: int) -> "MemoryReservation | None":
+    def count_record(self, size: int) -> MemoryReservation | None:
         """Like ``reserve_for_record``, for a request that can no longer be rejected (rule 2)."""
         if size <= UNCOUNTED_RECORD_BYTES_MAX:
             return None

@@ -84,6 +84,6 @@ def stele_executable_command(*, is_relative: bool = True) -> str:
         # A service runs in /, but the operator reads its log in some other directory.
         directory = Path.cwd() if is_relative else Path("/")
         return quote_path(program if directory == Path("/") else program.relative_to(directory))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         # The program is not below the working directory, or that directory is gone.
         return shlex.quote(str(program))

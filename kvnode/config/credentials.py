@@ -29,11 +29,11 @@ class ProcessCredentials(NamedTuple):
     settings: ClusterSettings
     secret: bytes
     #: None if the cluster does not use TLS.
-    certificates: "Certificates | None" = None
+    certificates: Certificates | None = None
     #: The listen address, if it differs from the advertised one.
     listen_host: str = ""
 
-    def on_all_addresses(self, *, insecure: bool) -> "ProcessCredentials":
+    def on_all_addresses(self, *, insecure: bool) -> ProcessCredentials:
         """Return a copy that listens on all IPv4 addresses. Raises ConfigError.
 
         Without TLS, that needs the operator's consent: ``insecure``, or that key in the file.
@@ -52,7 +52,7 @@ class ProcessCredentials(NamedTuple):
 
 
 def read_credentials(
-    path: Path, name: str | None, secret_file: Path | None, log: "Log"
+    path: Path, name: str | None, secret_file: Path | None, log: Log
 ) -> ProcessCredentials:
     """Read the settings, secret and certificates that a process needs to join its cluster.
 
@@ -83,8 +83,8 @@ def read_credentials(
 
 
 def _load_certificates(
-    path: Path, secret: bytes, own: TlsCredentials, settings: ClusterSettings, log: "Log"
-) -> "Certificates":
+    path: Path, secret: bytes, own: TlsCredentials, settings: ClusterSettings, log: Log
+) -> Certificates:
     from kvnode.security.certificates import Certificates, PresentedCertificates  # noqa: PLC0415
 
     # Relative paths start at the node file's directory.

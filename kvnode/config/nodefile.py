@@ -47,7 +47,7 @@ class TrustBundle(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fiel
     def stage(self) -> Stage:
         return Stage(self.generation, self.phase)
 
-    def with_trust(self, trust: Trust, renewed: Iterable[TlsCredentials] = ()) -> "TrustBundle":
+    def with_trust(self, trust: Trust, renewed: Iterable[TlsCredentials] = ()) -> TrustBundle:
         """Return a copy at the stage of ``trust``, with those new certificates that belong here."""
         by_name = {new.name: new for new in renewed}
         credentials = tuple(

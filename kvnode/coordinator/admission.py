@@ -44,14 +44,14 @@ class Admission:
         #: region (``kvnode.services.layout.phases``, rule 5).
         self.may_coordinate = True
 
-    def rejection(self, request: "RequestKind") -> StoreError | None:
+    def rejection(self, request: RequestKind) -> StoreError | None:
         """Return the error for a request of this kind, or None if the node may coordinate it."""
         for condition in request:
             if (error := condition(self)) is not None:
                 return error
         return None
 
-    def require(self, request: "RequestKind") -> None:
+    def require(self, request: RequestKind) -> None:
         """Raise the error of ``rejection``, if there is one."""
         if (error := self.rejection(request)) is not None:
             try:

@@ -199,7 +199,7 @@ class Ballot:
         context, voters = self._context, self.electorate.voters_with_epochs
         phase, self._pending = self._phase, [node for node, _ in voters]
 
-        def on_outcome(node: NodeId, outcome: "Response | RpcFailure") -> None:
+        def on_outcome(node: NodeId, outcome: Response | RpcFailure) -> None:
             if phase == self._phase:
                 self._pending.remove(node)
                 if isinstance(outcome, RpcFailure):

@@ -190,7 +190,7 @@ class KeyElections:
         request = AcceptFirst(epoch, ballot, records.flat)
         pending, may_have_voted = set(), set()
 
-        def on_outcome(peer: NodeId, sent_s: float, outcome: "Objections | RpcFailure") -> None:
+        def on_outcome(peer: NodeId, sent_s: float, outcome: Objections | RpcFailure) -> None:
             pending.discard(peer)
             if not isinstance(outcome, RpcFailure):
                 self._latencies.add(peer, now_s() - sent_s)

@@ -69,7 +69,7 @@ class LiveLookups:
         hedge_s = sent_s + _HEDGE_DELAY_FACTOR * self._latencies.hedge_delay_s(peer)
         wait = CallbackWait(context, min(hedge_s, context.straggler_deadline_s(deadline_s)))
 
-        def on_outcome(outcome: "LiveRecords | RpcFailure") -> None:
+        def on_outcome(outcome: LiveRecords | RpcFailure) -> None:
             if isinstance(outcome, RpcFailure):
                 wait.finish(None)
             else:
@@ -91,6 +91,6 @@ def _if_intact_and_live(document_id: bytes, encoded: bytes | None) -> bytes | No
         return None
     try:
         verify(document_id, encoded)
-    except (CorruptRecord, UnsupportedFormat):
+    except CorruptRecord, UnsupportedFormat:
         return None
     return None if has_tombstone(encoded) else encoded

@@ -89,6 +89,6 @@ class MajorityCheck:
                 _wake(waiter)
 
 
-def _wake(waiter: "asyncio.Future[None]") -> None:
+def _wake(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_result(None)

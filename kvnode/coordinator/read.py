@@ -390,7 +390,7 @@ class Read:
             if memory := self._context.capacity.reserve_for_record(len(encoded)):
                 self._record_memory += (memory,)
             self._add_response(target, decode(self._document_id, encoded), encoded)
-        except (CorruptRecord, UnsupportedFormat):
+        except CorruptRecord, UnsupportedFormat:
             self._tally.fail()
         except ShortOfMemory as error:
             if not self.result.done():

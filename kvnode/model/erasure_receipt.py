@@ -52,7 +52,7 @@ class SubjectClaim(msgspec.Struct, frozen=True, array_like=True, tag=0):
     digest: bytes
 
     @classmethod
-    def from_order(cls, order: ErasureOrder) -> "SubjectClaim":
+    def from_order(cls, order: ErasureOrder) -> SubjectClaim:
         subject = order.subject_prefix, order.subject_digest
         return cls(order.tenant, order.created_until_ms, order.id, *subject)
 
@@ -75,7 +75,7 @@ class DocumentClaim(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 Claim = SubjectClaim | DocumentClaim
-_DECODER: Final["msgspec.msgpack.Decoder[Claim]"] = msgspec.msgpack.Decoder(Claim)
+_DECODER: Final[msgspec.msgpack.Decoder[Claim]] = msgspec.msgpack.Decoder(Claim)
 
 
 class ReceiptSigner:
@@ -110,7 +110,7 @@ def read_claim(receipt: str) -> Claim:
     """Decode a receipt without verifying its signature. Raises InvalidReceipt."""
     try:
         return _DECODER.decode(_split(receipt)[0])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise InvalidReceipt(_CORRUPT) from None
 
 

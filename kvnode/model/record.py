@@ -153,7 +153,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
     def is_named(self) -> bool:
         return self.created_at_ms != 0
 
-    def naming(self, record: "Record | None") -> "Tombstone":
+    def naming(self, record: Record | None) -> Tombstone:
         """Return this tombstone, named for exactly the document of a key's ``record``.
 
         If no document is known, it names a first generation that was created just as it was
@@ -181,7 +181,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         mark = record.tombstone.expiry_mark if record.tombstone else None
         return named if mark is None else named.with_mark(mark)
 
-    def ending_for(self, record: "Record | None") -> Ending | None:
+    def ending_for(self, record: Record | None) -> Ending | None:
         """Return this tombstone's ending, with all that ``record`` knows of the document's end.
 
         An erasure drops the create, and with it the expiry time and the traces.
@@ -201,11 +201,11 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
             return merge_endings(ending, Ending(Cause.EXPIRED, create.expires_at_ms, traces))
         return ending if traces is ending.traces else Ending(ending.cause, ending.at_ms, traces)
 
-    def erasing(self, record: "Record") -> "Tombstone":
+    def erasing(self, record: Record) -> Tombstone:
         """Return this tombstone as one that erases the content of ``record``."""
         return msgspec.structs.replace(self, erased=True, ending=self.ending_for(record))
 
-    def deleting(self, record: "Record | None") -> "Tombstone":
+    def deleting(self, record: Record | None) -> Tombstone:
         """Return this tombstone as a client's delete or take of a key's ``record`` (rule 10)."""
         if (
             record is not None
@@ -227,7 +227,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         mark = named.expiry_mark or TombstoneMark.EXPIRING
         return msgspec.structs.replace(named, expires_at_ms=NEVER_EXPIRES_MS).with_mark(mark)
 
-    def with_mark(self, mark: TombstoneMark) -> "Tombstone":
+    def with_mark(self, mark: TombstoneMark) -> Tombstone:
         return msgspec.structs.replace(self, mark=mark)
 
     @property
@@ -246,7 +246,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         """
         return self.erased and self.mark is TombstoneMark.BLIND
 
-    def as_blind(self) -> "Tombstone":
+    def as_blind(self) -> Tombstone:
         """Return this tombstone as an erasing one that is blind, unless its delete saw a TTL."""
         erased = msgspec.structs.replace(self, erased=True)
         return erased.with_mark(self.expiry_mark or TombstoneMark.BLIND)

@@ -101,7 +101,7 @@ def _erased_record(entry: OutboxEntry, tombstone: Tombstone) -> bytes:
     assert entry.record is not None
     try:
         queued = decode(entry.document_id, entry.record).tombstone or tombstone
-    except (CorruptRecord, UnsupportedFormat):
+    except CorruptRecord, UnsupportedFormat:
         # An unreadable record could not have been shipped either.
         queued = tombstone
     return encode(entry.document_id, merge(Record(tombstone=tombstone), Record(tombstone=queued)))

@@ -319,7 +319,7 @@ class ErasureOrders:
                     self._expired_until_ms = msgspec.msgpack.decode(value, type=int)
                     continue
                 state = msgspec.msgpack.decode(value, type=OrderState)
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except msgspec.DecodeError, UnicodeDecodeError:
                 self._engine.delete(key)
                 continue
             self._retain(state)

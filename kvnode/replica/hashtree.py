@@ -92,7 +92,7 @@ def digest_of(document_id: bytes, encoded: bytes) -> int:
 
 
 def _xor_records_into_leaves(
-    rows: Sequence[bytes], leaves: "array[int]", roots: "array[int]", changed: dict[int, None]
+    rows: Sequence[bytes], leaves: array[int], roots: array[int], changed: dict[int, None]
 ) -> int:
     """Add records to the Merkle trees, by XORing each record's digest into its leaf and root.
 
@@ -310,7 +310,7 @@ class MerkleForest:
             digests.byteswap()
         return digests.tobytes()
 
-    def differing_leaves(self, first: int, digests: "array[int]") -> list[int]:
+    def differing_leaves(self, first: int, digests: array[int]) -> list[int]:
         """Return the numbers of the leaves whose digests differ from those in ``digests``.
 
         ``digests[0]`` is compared with leaf number ``first``, and so on.

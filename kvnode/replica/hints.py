@@ -279,7 +279,7 @@ class Hints:
         try:
             if decode(document_id, encoded).generation:
                 self.schedule_repair(target, partition, stored_at_ms)
-        except (CorruptRecord, UnsupportedFormat):
+        except CorruptRecord, UnsupportedFormat:
             self.schedule_repair(target, partition)
 
     def drop_lost_row(self, key: bytes) -> None:

@@ -80,7 +80,7 @@ async def _scan(
             await next_iteration()
         try:
             record = _record_of_subject(replica, stored_id, query)
-        except (Unreadable, UnsupportedFormat):
+        except Unreadable, UnsupportedFormat:
             unreadable.add(partition_of(stored_id, partitions))
             continue
         if record is None or (create := record.create) is None:
@@ -152,5 +152,5 @@ def _lacks_hinted(replica: Replica, stored_id: bytes) -> bool:
         return hint is not None and (
             held is None or merge(held[0], decode(stored_id, hint)) != held[0]
         )
-    except (Unreadable, UnsupportedFormat):
+    except Unreadable, UnsupportedFormat:
         return True

@@ -107,7 +107,7 @@ class _OpenVote(msgspec.Struct, frozen=True, gc=False):
     predecessor_ends_at_ms: int = 0
 
     @classmethod
-    def of_row(cls, row: bytes, since_s: float) -> "_OpenVote":
+    def of_row(cls, row: bytes, since_s: float) -> _OpenVote:
         record = row[_VOTE_ROW_HEADER.size :]
         ends_at_ms = _VOTE_ROW_HEADER.unpack_from(row)[2]
         return cls(header_of(record), since_s, generation_of(record), ends_at_ms)
@@ -192,7 +192,7 @@ class KeyVotes:
         for key, row in scan_prefix_skipping_corruption(self._engine, KEY_VOTE_PREFIX, gaps):
             try:
                 vote = _OpenVote.of_row(row, self._now_s())
-            except (CorruptRecord, IndexError, struct.error):
+            except CorruptRecord, IndexError, struct.error:
                 # ``get`` drops the truncated row.
                 vote = _OpenVote(b"", self._now_s())
             self.open[document_id_of(key)] = vote

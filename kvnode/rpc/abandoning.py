@@ -28,7 +28,7 @@ class WatchedRequest:
         self,
         transport: Transport,
         clock: Clock,
-        checks: "DeadlineTracker[WatchedRequest]",
+        checks: DeadlineTracker[WatchedRequest],
         request: RecordRequest,
         wait: ClientWait,
     ) -> None:

@@ -113,7 +113,7 @@ class NodeProgress(DocumentProgress):
         is_blocked = self.error_message in (UNREADABLE_ROWS, REBUILDING)
         return self.is_dropped or is_blocked or self.spared_counts is not None
 
-    def failed(self, message: str, now_ms: int) -> "NodeProgress":
+    def failed(self, message: str, now_ms: int) -> NodeProgress:
         return msgspec.structs.replace(self, ended_at_ms=now_ms, error_message=message)
 
 

@@ -79,8 +79,8 @@ class LinkTransport(Protocol):
     entropy: Entropy
     links: dict[NodeId, Connection]
     usable_links: dict[NodeId, Connection]
-    dialer: "Dialer"
-    idle_peers: "IdlePeers"
+    dialer: Dialer
+    idle_peers: IdlePeers
     may_communicate: Callable[[NodeId], bool]
     may_defer_dialling: Callable[[NodeId], bool]
     on_peer_change: Callable[[NodeId, bool, str], None]

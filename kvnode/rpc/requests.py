@@ -35,7 +35,7 @@ class Requester:
 
     def send(
         self, node: NodeId, op: Operation[Request, Response], request: Request, size_bytes: int = 64
-    ) -> "asyncio.Future[Response | RpcFailure]":
+    ) -> asyncio.Future[Response | RpcFailure]:
         outcome: asyncio.Future[Response | RpcFailure] = asyncio.get_running_loop().create_future()
         deadline_s = self._clock.monotonic_s() + self._timeout_s
         self._transport.request(

@@ -64,7 +64,7 @@ class DeadlineEntry(Protocol):
 E = TypeVar("E", bound=DeadlineEntry)
 
 
-class DeadlineTracker(Generic[E]):
+class DeadlineTracker[E: DeadlineEntry]:
     """Expires entries at their deadlines, with a single timer.
 
     Args:

@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class ApproximateLruCache(Generic[T]):
+class ApproximateLruCache[T]:
     """A cache that evicts the values that have not been used recently.
 
     Args:

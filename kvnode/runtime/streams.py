@@ -42,7 +42,7 @@ class _BrokenPipeSafeFile(io.FileIO):
     has_broken_pipe = False
     diverted_to: Callable[[str], object] | None = None
 
-    def write(self, data: "ReadableBuffer", /) -> int:
+    def write(self, data: ReadableBuffer, /) -> int:
         try:
             if self.diverted_to is None:
                 return super().write(data)
@@ -98,7 +98,7 @@ def _stdout_descriptor() -> int | None:
     """Return the descriptor of standard output, or None if the output is kept in memory."""
     try:
         return sys.stdout.fileno()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -18,7 +18,7 @@ import msgspec
 T = TypeVar("T")
 
 
-class SuspendedCoroutine(msgspec.Struct, Generic[T], eq=False):
+class SuspendedCoroutine[T](msgspec.Struct, eq=False):
     """A coroutine that runs without an asyncio task, and is suspended on a future."""
 
     coroutine: Coroutine[Any, Any, T]
@@ -43,7 +43,7 @@ class SuspendedCoroutine(msgspec.Struct, Generic[T], eq=False):
             self.awaited_future.add_done_callback(self.resume, context=self.context)
 
 
-def start(
+def start[T](
     coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]
 ) -> SuspendedCoroutine[T] | None:
     """Start a coroutine without an asyncio task, and run it until it first has to wait.
@@ -71,7 +71,7 @@ def start(
     return None
 
 
-def start_and_report(
+def start_and_report[T](
     coroutine: Coroutine[Any, Any, T], done: Callable[[T | Exception], None]
 ) -> None:
     """Start a coroutine as ``start`` does, and pass its result or its exception to ``done``."""
@@ -87,7 +87,7 @@ def start_and_report(
     start(run(), lambda _: None)
 
 
-async def result_within(coroutine: Coroutine[Any, Any, T], timeout_s: float) -> T:
+async def result_within[T](coroutine: Coroutine[Any, Any, T], timeout_s: float) -> T:
     """Like ``asyncio.wait_for``, but needs no task, and the coroutine goes on after a timeout."""
 
     def begin(done: Callable[[T | Exception], None]) -> None:
@@ -102,7 +102,7 @@ async def result_within(coroutine: Coroutine[Any, Any, T], timeout_s: float) -> 
     return await await_callback_result(begin)
 
 
-async def await_callback_result(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
+async def await_callback_result[T](begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
     """Call the callback-style function ``begin``, and wait for the result that it reports.
 
     If the result is an exception, it is raised.
@@ -119,7 +119,7 @@ async def await_callback_result(begin: Callable[[Callable[[T | Exception], None]
     return result
 
 
-class CallbackResult(msgspec.Struct, Generic[T], eq=False):
+class CallbackResult[T](msgspec.Struct, eq=False):
     """Like ``await_callback_result``, but a coroutine without a task resumes within the callback.
 
     That saves a request one iteration of the event loop. The code that calls the callback must
@@ -160,7 +160,7 @@ class CallbackResult(msgspec.Struct, Generic[T], eq=False):
                 resume()
 
 
-def _set_result_unless_cancelled(future: asyncio.Future[T], result: T) -> None:
+def _set_result_unless_cancelled[T](future: asyncio.Future[T], result: T) -> None:
     if not future.done():
         future.set_result(result)
 
@@ -173,7 +173,7 @@ def next_iteration() -> asyncio.Future[None]:
     return future
 
 
-async def run_concurrently(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequence[T]:
+async def run_concurrently[T](coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequence[T]:
     """Run coroutines concurrently, and return their results in order.
 
     Each coroutine starts before the next is taken from the iterable. The coroutines must catch

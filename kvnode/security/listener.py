@@ -167,7 +167,7 @@ class TlsServer(msgspec.Struct, eq=False):
                 free_slots = self.handshakes_max - len(self._start_time_by_handshake_task)
                 for _ in range(min(ACCEPTS_PER_ITERATION - 1, free_slots)):
                     self._start_handshake(*listening.accept())
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 continue
             except OSError:
                 await asyncio.sleep(_ACCEPT_RETRY_S)

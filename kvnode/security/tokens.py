@@ -319,7 +319,7 @@ def read_unverified_times_s(token: str) -> tuple[float, float] | None:
     """Return the issue and expiry times that a token claims, or None if it is malformed."""
     try:
         claims = msgspec.convert(jwt.decode(token, options={"verify_signature": False}), _Claims)
-    except (jwt.InvalidTokenError, UnicodeError, msgspec.ValidationError):
+    except jwt.InvalidTokenError, UnicodeError, msgspec.ValidationError:
         return None
     return claims.iat, claims.exp
 

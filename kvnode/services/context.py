@@ -129,7 +129,7 @@ class ServiceBase:
 
     def _fetch_from_replicas(
         self, document_id: bytes
-    ) -> "dict[NodeId, asyncio.Future[FetchResponse | RpcFailure]]":
+    ) -> dict[NodeId, asyncio.Future[FetchResponse | RpcFailure]]:
         """Send FETCH for a document to each other replica, and return the pending responses."""
         owners, request = self._other_replicas(document_id), Fetch(document_id, None)
         return {owner: self._requester.send(owner, Op.FETCH, request) for owner in owners}

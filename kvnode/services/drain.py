@@ -87,7 +87,7 @@ class NodeDrain(ServiceBase):
         else:
             self._end_drain()
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         if self._job is None or self._job.state is not JobState.RUNNING:
             return self._sleeper.sleep()
         self._update_progress(self._job)

@@ -10,7 +10,7 @@ def is_record_valid(document_id: bytes, encoded: bytes) -> bool:
     """Return whether a record is intact and has a version that this release can read."""
     try:
         verify(document_id, encoded)
-    except (CorruptRecord, UnsupportedFormat):
+    except CorruptRecord, UnsupportedFormat:
         return False
     return True
 

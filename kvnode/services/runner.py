@@ -51,12 +51,12 @@ class PeriodicService(msgspec.Struct):
 class _TimedRun(msgspec.Struct):
     """Awaits one ``run_once`` call, and measures how long it blocked the event loop."""
 
-    coroutine: "Coroutine[Any, Any, RunOutcome | asyncio.Future[None]]"
+    coroutine: Coroutine[Any, Any, RunOutcome | asyncio.Future[None]]
     clock: Clock
     #: How long the call has occupied the event loop, excluding the time that it spent waiting.
     event_loop_busy_s: float = 0.0
 
-    def __await__(self) -> "Generator[Any, Any, RunOutcome | asyncio.Future[None]]":
+    def __await__(self) -> Generator[Any, Any, RunOutcome | asyncio.Future[None]]:
         step = partial(self.coroutine.send, None)
         while True:
             started_s = self.clock.monotonic_s()
@@ -169,7 +169,7 @@ class Runner:
             timer.cancel()
             del self._timed_pauses[pause]
 
-    async def _wait_until_woken(self, pause: "asyncio.Future[None]") -> None:
+    async def _wait_until_woken(self, pause: asyncio.Future[None]) -> None:
         if not self.is_stopping:
             self._pause_futures[pause] = None
             try:

@@ -31,14 +31,14 @@ class Service(Protocol):
     name: str
     interval_s: float
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         """Do a small amount of work, and return whether there is more to do.
 
         If the result is a future, the service is not called again until that future completes.
         """
 
 
-def wake(future: "asyncio.Future[None]") -> None:
+def wake(future: asyncio.Future[None]) -> None:
     """Complete the future that a service is sleeping on, unless it is already complete."""
     if not future.done():
         future.set_result(None)
@@ -57,7 +57,7 @@ class Sleeper:
         #: Whether ``wake`` was called while the service was running.
         self._is_woken = False
 
-    def sleep(self, timeout_s: float | None = None) -> "asyncio.Future[None]":
+    def sleep(self, timeout_s: float | None = None) -> asyncio.Future[None]:
         """Return the future that ``run_once`` returns if it has nothing to do."""
         loop = asyncio.get_running_loop()
         self._future = future = loop.create_future()

@@ -184,7 +184,7 @@ def exists(path: Path) -> bool:
     """Return whether a file exists. Raises OSError, which ``Path.exists`` hides in Python 3.14."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 
@@ -196,7 +196,7 @@ def files_like(directory: Path, *patterns: str) -> list[Path]:
     """
     try:
         paths = sorted(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return [path for path in paths if any(fnmatchcase(path.name, one) for one in patterns)]
 

@@ -120,7 +120,7 @@ def unjudged_system_directories(directory: Path) -> list[Path]:
     for path in sorted(directory / name for name in SYSTEM_FILE_NAMES):
         try:
             has_entries = _has_entries(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except OSError:
             has_entries = None

@@ -38,7 +38,7 @@ class Rings:
         for layout in list(self.layouts.values()):
             self.install_layout(layout)
 
-    def copy(self) -> "Rings":
+    def copy(self) -> Rings:
         return Rings(self.layouts.values(), self.region_of)
 
     def install_layout(self, layout: Layout) -> None:

@@ -318,7 +318,7 @@ class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
     def region_names(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(node.region for node in self.node))
 
-    def with_copies(self, copies: int) -> "ClusterSettings":
+    def with_copies(self, copies: int) -> ClusterSettings:
         """Return these settings with a layout's replication factor."""
         replication = msgspec.structs.replace(self.replication, copies=copies)
         return msgspec.structs.replace(self, replication=replication)

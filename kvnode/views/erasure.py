@@ -65,7 +65,7 @@ class DocumentLookup(msgspec.Struct):
         return self.state == "not_found" and not self.unchecked_nodes
 
 
-def has_content(replicas: "Sequence[ReplicaView]") -> bool:
+def has_content(replicas: Sequence[ReplicaView]) -> bool:
     """Return whether any node has a document's content in its record or in quarantine."""
     return any(
         view.quarantine_state or (view.record and view.record.size_bytes is not None)
@@ -73,14 +73,14 @@ def has_content(replicas: "Sequence[ReplicaView]") -> bool:
     )
 
 
-def unchecked_nodes(replicas: "Sequence[ReplicaView]", fetched: Container[str]) -> dict[str, str]:
+def unchecked_nodes(replicas: Sequence[ReplicaView], fetched: Container[str]) -> dict[str, str]:
     """Return the nodes whose state of a document is unknown, each with the reason.
 
     A view does not show what a hint contains, or whether a tombstone erases. ``fetched`` has the
     nodes whose record or hint the caller has read.
     """
 
-    def reason(view: "ReplicaView") -> str:
+    def reason(view: ReplicaView) -> str:
         if not view.has_responded:
             return view.failure_reason
         if view.is_corrupt:

@@ -157,7 +157,7 @@ def describe_finding(finding: Finding, style: CommandRewriter | None = None) -> 
     """
     try:
         message = _render_message(finding)
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         # A node of another release sent an unknown code, or different values.
         values = ", ".join(f"{name}={value}" for name, value in finding.values.items())
         advice = "use a newer release of stele to see the details"

@@ -86,7 +86,7 @@ class StagedChanges(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def __bool__(self) -> bool:
         return bool(self.add or self.remove or self.weights)
 
-    def merge(self, more: "StagedChanges") -> "StagedChanges":
+    def merge(self, more: StagedChanges) -> StagedChanges:
         """Return these staged changes combined with the newer changes in ``more``.
 
         For a node that appears in both, the newer change applies. Removing a node whose addition

@@ -110,7 +110,7 @@ class _Pod(NamedTuple):
     name: str
 
     @classmethod
-    def from_host(cls, host: str) -> "_Pod | None":
+    def from_host(cls, host: str) -> _Pod | None:
         found = _POD_DNS_NAME_PATTERN.fullmatch(host)
         return cls(found["namespace"], found["name"]) if found else None
 

@@ -63,11 +63,11 @@ class Traffic(msgspec.Struct, frozen=True):
     #: The reads that found a stale replica, and so started a read repair.
     stale_reads: float = 0.0
 
-    def with_removals(self, counts: Mapping[str, float]) -> "Traffic":
+    def with_removals(self, counts: Mapping[str, float]) -> Traffic:
         """Return a copy to whose takes and erasures ``counts`` are added."""
         return msgspec.structs.replace(self, removals=_sum_by_key([self.removals, counts]))
 
-    def delta_since(self, before: "Traffic") -> "Traffic":
+    def delta_since(self, before: Traffic) -> Traffic:
         """Return these counts minus the earlier counts ``before``.
 
         A restart resets the counters to 0. If the process has restarted since ``before``, nothing

@@ -70,7 +70,7 @@ _UPGRADE_TIMEOUT_S: Final = 45.0
 _ERASURE_TIMEOUT_S: Final = 60.0
 
 
-class AdminRoute(msgspec.Struct, Generic[_Response], frozen=True):
+class AdminRoute[_Response](msgspec.Struct, frozen=True):
     """A method and a path on the operations port, with the type of the response."""
 
     method: Literal["GET", "POST", "DELETE"]
@@ -84,7 +84,7 @@ class AdminRoute(msgspec.Struct, Generic[_Response], frozen=True):
 
     def __call__(
         self, *parameters: str, body: object = None, query: Mapping[str, object] | None = None
-    ) -> "Request[_Response]":
+    ) -> Request[_Response]:
         """Build a request with the path's parameters, in order."""
         segments = self.path.split("/")
         positions = [at for at, segment in enumerate(segments) if segment.startswith("{")]
@@ -93,7 +93,7 @@ class AdminRoute(msgspec.Struct, Generic[_Response], frozen=True):
         return Request(self, "/".join(segments) + (f"?{urlencode(query)}" if query else ""), body)
 
 
-class Request(msgspec.Struct, Generic[_Response], frozen=True):
+class Request[_Response](msgspec.Struct, frozen=True):
     """A request that can be sent to any number of nodes."""
 
     route: AdminRoute[_Response]
@@ -103,23 +103,25 @@ class Request(msgspec.Struct, Generic[_Response], frozen=True):
     body: object = None
 
 
-def _get(
+def _get[_Response](
     path: str, response: Callable[[], type[_Response]], timeout_s: float = DEFAULT_TIMEOUT_S
 ) -> AdminRoute[_Response]:
     return AdminRoute("GET", ADMIN_PATH_PREFIX + path, response, timeout_s)
 
 
-def _post(
+def _post[_Response](
     path: str, response: Callable[[], type[_Response]], timeout_s: float = DEFAULT_TIMEOUT_S
 ) -> AdminRoute[_Response]:
     return AdminRoute("POST", ADMIN_PATH_PREFIX + path, response, timeout_s)
 
 
-def _delete(path: str, response: Callable[[], type[_Response]]) -> AdminRoute[_Response]:
+def _delete[_Response](path: str, response: Callable[[], type[_Response]]) -> AdminRoute[_Response]:
     return AdminRoute("DELETE", ADMIN_PATH_PREFIX + path, response)
 
 
-def _erasure(path: str, response: Callable[[], type[_Response]]) -> AdminRoute[_Response]:
+def _erasure[_Response](
+    path: str, response: Callable[[], type[_Response]]
+) -> AdminRoute[_Response]:
     return AdminRoute("POST", ADMIN_PATH_PREFIX + path, response, _ERASURE_TIMEOUT_S, True)
 
 
@@ -127,15 +129,15 @@ def _object() -> type[dict[str, Any]]:
     return dict[str, Any]
 
 
-def _job() -> "type[nodes.AdminJobProgress]":
+def _job() -> type[nodes.AdminJobProgress]:
     return nodes.AdminJobProgress
 
 
-def _tokens() -> "type[nodes.TokensAndQuotasView]":
+def _tokens() -> type[nodes.TokensAndQuotasView]:
     return nodes.TokensAndQuotasView
 
 
-def _followed() -> "type[follower.FollowedBackupView]":
+def _followed() -> type[follower.FollowedBackupView]:
     return follower.FollowedBackupView
 
 
@@ -240,7 +242,7 @@ CREDENTIALS = _get("credentials", lambda: credentials.CredentialsView)
 UPDATE_CREDENTIALS = _post("credentials", lambda: credentials.CredentialsView)
 
 
-def owners_request(document_id: str, tenant: str) -> "Request[nodes.DocumentReplicasView]":
+def owners_request(document_id: str, tenant: str) -> Request[nodes.DocumentReplicasView]:
     """Build the request that lists a document's replicas.
 
     If ``tenant`` is given, ``document_id`` is the id that the tenant's clients use. Otherwise it is
@@ -251,6 +253,6 @@ def owners_request(document_id: str, tenant: str) -> "Request[nodes.DocumentRepl
 
 def new_token_request(
     name: str, allow: Sequence[str], tenant: str, days: float
-) -> "Request[credentials.IssuedToken]":
+) -> Request[credentials.IssuedToken]:
     """Build the request that issues a token with the scopes in ``allow``."""
     return ISSUE_TOKEN(body={"name": name, "tenant": tenant, "allow": allow, "days": days})

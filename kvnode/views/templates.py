@@ -130,7 +130,7 @@ class FindingType(NamedTuple):
     degrades_cluster: bool | None = None
 
 
-def as_list(value: _Value | Sequence[_Value]) -> list[_Value]:
+def as_list[_Value](value: _Value | Sequence[_Value]) -> list[_Value]:
     """Return a list unchanged, and wrap any other value in a list."""
     return value if isinstance(value, list) else [value]  # type: ignore[list-item]
 

@@ -311,7 +311,7 @@ def _best_result(target: Target, result: ErasureResult | None) -> ErasureResult 
     return max(target.result, result, key=_RESULTS_BY_RANK.index)
 
 
-def _with_applied_cutoff(target: _Target, at_ms: int | None) -> _Target:
+def _with_applied_cutoff[_Target: Target](target: _Target, at_ms: int | None) -> _Target:
     """Give a target the cutoff that the cluster has applied, unless an earlier run has fixed one.
 
     A provisional cutoff in the future would make every replay erase later documents too. Any other
@@ -325,12 +325,12 @@ def _with_applied_cutoff(target: _Target, at_ms: int | None) -> _Target:
     return target
 
 
-def _with_clock_cutoff(run: Observations, target: _Target, at_ms: int) -> _Target:
+def _with_clock_cutoff[_Target: Target](run: Observations, target: _Target, at_ms: int) -> _Target:
     """Give a target a cutoff that the cluster has not applied."""
     return replace(target, created_until_ms=at_ms, is_cutoff_provisional=run.may_be_ahead)
 
 
-def _with_default_cutoff(run: Observations, target: _Target) -> _Target:
+def _with_default_cutoff[_Target: Target](run: Observations, target: _Target) -> _Target:
     """Give a target the start of the run as its cutoff, if it has none (rule 2)."""
     return target if target.created_until_ms else _with_clock_cutoff(run, target, run.started_at_ms)
 

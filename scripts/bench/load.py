@@ -143,7 +143,7 @@ class Responses:
     def count(self) -> int:
         return sum(map(len, self.took_ms.values()))
 
-    def require_success(self) -> "Responses":
+    def require_success(self) -> Responses:
         """Return self if there were responses and all succeeded. Raises LoadError."""
         if self.refused or not self.count:
             raise LoadError(f"{self.refused} of {self.count} responses were errors.")

@@ -130,7 +130,7 @@ class Material(NamedTuple):
     #: The keys of the documents are this prefix followed by 0, 1, 2 and so on.
     key_prefix: str = ""
 
-    def split(self, count: int) -> list["Material"]:
+    def split(self, count: int) -> list[Material]:
         """Divide the documents among ``count`` rows, so that none deletes those of another."""
         return [self._replace(ids=self.ids[first::count]) for first in range(count)]
 

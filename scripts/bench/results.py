@@ -48,7 +48,7 @@ class Table(msgspec.Struct, frozen=True):
     #: Why the result is not acceptable, if the benchmark has a verdict.
     failure: str = ""
 
-    def for_page(self, page_machine: str = "") -> "Table":
+    def for_page(self, page_machine: str = "") -> Table:
         rows = [
             {column: value for column, value in row.items() if column not in self.terminal_only}
             for row in self.rows

@@ -165,7 +165,7 @@ def _control_problems(place: str, missing: Counter[str]) -> list[str]:
     return [problem] if missing else []
 
 
-def _in_parallel(places: Mapping[str, Path], examine: Callable[[Path], T]) -> dict[str, T]:
+def _in_parallel[T](places: Mapping[str, Path], examine: Callable[[Path], T]) -> dict[str, T]:
     results: dict[str, T] = {}
     for place, result in run_in_forks(places, lambda name: pickle.dumps(examine(places[name]))):
         if result is None:

@@ -35,7 +35,7 @@ def _run_stage(store: Client, stage: str, *, has_backup: bool) -> None:
     for person, document_id in ledger.items():
         try:
             content = store.get(document_id).content
-        except (Deleted, NotFound):
+        except Deleted, NotFound:
             content = None
         assert content == (f"address of {person}" if "kept" in person else None), person
     _LEDGER.write_text(json.dumps(ledger))

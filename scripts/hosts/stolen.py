@@ -36,7 +36,7 @@ def _granted_access(file: Path, host: str, name: str) -> Iterator[str]:
             with as_node.wrap_socket(plain) as encrypted:
                 # A node greets each peer whose certificate it accepts.
                 greeting = encrypted.recv(1)
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             greeting = b""
     if greeting:
         yield "connection"

@@ -24,7 +24,7 @@ _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _CORES: Final = len(os.sched_getaffinity(0))
 
 
-def run_in_forks(
+def run_in_forks[Job](
     jobs: Iterable[Job],
     work: Callable[[Job], bytes],
     concurrency: int = _CORES,
@@ -72,7 +72,9 @@ def _kill_group(process: ForkProcess) -> None:
     process.join()
 
 
-def _run_child(work: Callable[[Job], bytes], job: Job, results: Connection, directory: str) -> None:
+def _run_child[Job](
+    work: Callable[[Job], bytes], job: Job, results: Connection, directory: str
+) -> None:
     """Run a job in the child, and exit without running the parent's exit handlers."""
     os.setpgid(0, 0)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)

@@ -117,7 +117,7 @@ class Application:
                 return
             try:
                 expect(client.take(key=key).content == value.content, f"{key} has {value}")
-            except (NotFound, Deleted):
+            except NotFound, Deleted:
                 expect(value.expires_s <= time.time(), f"{key} still has {value}")
 
     def _log_in(self, client: Client) -> None:
@@ -169,6 +169,6 @@ def _value_of(content: str, document: Document | CreatedDocument) -> Value:
 def _works(client: Client, ticket: str) -> bool:
     try:
         client.secrets.take(ticket, purpose=_PURPOSE)
-    except (NotFound, Deleted):
+    except NotFound, Deleted:
         return False
     return True

@@ -42,7 +42,7 @@ class Balancer(msgspec.Struct, frozen=True):
             if self.name == ENVOY:
                 return nodes_in_rotation(self.settings)
             return _haproxy_rotation(self.settings)
-        except (NoResponse, OSError, http.client.HTTPException):
+        except NoResponse, OSError, http.client.HTTPException:
             return []
 
     def is_responding(self) -> bool:

@@ -58,7 +58,7 @@ class Violation(NamedTuple):
     problem: str
     #: The operation that broke the rule, and the history of its document.
     culprit: Operation | None = None
-    history: "DocumentHistory | None" = None
+    history: DocumentHistory | None = None
 
     def __str__(self) -> str:
         if self.culprit is None:

@@ -289,7 +289,7 @@ class LocalCluster:
         for node in self.nodes:
             try:
                 status, regions = self.status(node), self.view(node, "regions")["regions"]
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 reasons.append(f"{node} does not respond")
                 continue
             connected = {member["id"] for member in status["members"] if member["connected"]} | {

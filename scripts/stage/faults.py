@@ -116,7 +116,7 @@ class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Whether the fault affects processes rather than the network."""
         return self.kind not in _IMPAIRMENTS
 
-    def shares_process(self, other: "Fault") -> bool:
+    def shares_process(self, other: Fault) -> bool:
         """Whether ``other`` is a process fault on one of this fault's nodes."""
         return other.stops_processes and not {*self.nodes}.isdisjoint(other.nodes)
 

@@ -34,7 +34,7 @@ class Tally(NamedTuple):
     stale: int
 
     @classmethod
-    def of(cls, operations: Sequence[Operation]) -> "Tally":
+    def of(cls, operations: Sequence[Operation]) -> Tally:
         retried = [operation for operation in operations if operation.kind in _RETRIED_KINDS]
         return cls(
             len(retried),

@@ -77,7 +77,7 @@ def find_in_database(directory: Path, pattern: bytes, keys: Sequence[Path] = ())
     }
 
 
-def find_in_files(
+def find_in_files[T: Hashable](
     directory: Path, find: Callable[[bytes], Iterable[T]], longest: int, keys: Sequence[Path] = ()
 ) -> dict[Path, set[T]]:
     """Return the matches in each file, sealed or not. Raises ClusterError if that is impossible.
@@ -102,7 +102,7 @@ def find_in_files(
     return found
 
 
-def _require_opened_values(result: auditor.AuditResult[T]) -> None:
+def _require_opened_values[T: Hashable](result: auditor.AuditResult[T]) -> None:
     """Check the control. A node always has live sealed rows, such as its count of records."""
     for database in {path.parent for path in result.files if path.name == "KEYS.0"}:
         files = [file for path, file in result.files.items() if path.parent == database]

@@ -57,7 +57,7 @@ def running_logins(
         yield lambda: not sum(_failures(name, *each) for name, each in running.items())
 
 
-def _failures(name: str, process: "subprocess.Popen[bytes]", output: Path) -> int:
+def _failures(name: str, process: subprocess.Popen[bytes], output: Path) -> int:
     process.communicate(timeout=_EXIT_TIMEOUT_S)
     results = msgspec.json.Decoder(Result).decode_lines(output.read_bytes())
     logins = [result for result in results if result.kind == "login"]

@@ -85,5 +85,5 @@ class MixedNodes:
     def is_ready(self, name):
         try:
             return call("GET", f"{self.cluster.ops_url(name)}/readyz").status == 200
-        except (URLError, ConnectionError):
+        except URLError, ConnectionError:
             return False

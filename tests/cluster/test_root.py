@@ -192,7 +192,7 @@ class Host:
 def host():
     try:
         subprocess.run([*STELE, "--help"], capture_output=True, check=True, cwd="/", **AS_SERVICE)
-    except (PermissionError, subprocess.CalledProcessError):
+    except PermissionError, subprocess.CalledProcessError:
         pytest.skip("other users cannot run this checkout")
     port_base, claims = claim_ports(1)
     # pytest's directories are closed to other users.

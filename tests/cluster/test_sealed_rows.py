@@ -46,7 +46,7 @@ class Secrets:
             number = next(self._numbers)
             try:
                 self._send(url, number, f"secret-{number:08}")
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 self.stopped.wait(0.1)
 
     def _send(self, url, number, secret):

@@ -45,7 +45,7 @@ async def gets(wire):
     wire.send(GET)
     try:
         return (await wire.receive()).status == 404
-    except (ConnectionError, asyncio.IncompleteReadError):
+    except ConnectionError, asyncio.IncompleteReadError:
         return False
 
 

@@ -79,7 +79,7 @@ class Changes(Trouble):
                 layouts.own_region_layout, add=joining, remove=remove, weights=weights
             )
             first.process.call(layouts.begin_layout_change, layout)
-        except (AdminRequestRefused, ValueError):
+        except AdminRequestRefused, ValueError:
             return False
         cluster.note(f"owners in {region} change: +{add} -{remove} {weights}")
         self.begun.append(layout)

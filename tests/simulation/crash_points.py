@@ -144,7 +144,7 @@ async def race_for_a_key(cluster, crash):
     async def attempt(via, body):
         try:
             await cluster.create(via, body, key=_KEY, write=2)
-        except (StoreError, NoAnswer):
+        except StoreError, NoAnswer:
             return False
         return True
 

@@ -98,7 +98,7 @@ def _content(key, value):
         return None
     try:
         return _CONTENT_OF[key[:1]](key, value)
-    except (CorruptRecord, UnsupportedFormat):
+    except CorruptRecord, UnsupportedFormat:
         # An unreadable row may contain anything.
         return value
 

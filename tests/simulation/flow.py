@@ -35,7 +35,7 @@ class Sent(msgspec.Struct):
     """A record of one transmission. It is used only to explain a failed run."""
 
     at_s: float
-    flow: "Flow"
+    flow: Flow
     part: bytes | Signal
     #: None: it is in flight, or never arrived.
     arrived_s: float | None = None

@@ -268,7 +268,7 @@ class SimLoop(asyncio.BaseEventLoop):
             record(f"{self._now} {who} {name_of(callback)}")
             try:
                 handle._context.run(callback, *handle._args)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             # asyncio catches these as well.
             except BaseException as error:  # noqa: BLE001

@@ -168,7 +168,7 @@ class SimTask(asyncio.Task[Any]):
         for _ in range(_CLOSE_ATTEMPTS):
             try:
                 coroutine.close()
-            except (Exception, asyncio.CancelledError, Killed):  # noqa: BLE001
+            except Exception, asyncio.CancelledError, Killed:  # noqa: BLE001
                 continue
             return
 

@@ -55,7 +55,7 @@ async def busy(cluster, chance, made, for_s):
                 number = len(cluster.history)
                 created = await cluster.create(via, f"number {number}", write=2, timeout_s=2.0)
                 made.append(created.document_id)
-        except (StoreError, NoAnswer):
+        except StoreError, NoAnswer:
             continue
         await asyncio.sleep(chance.uniform(0.0, 0.02))
 

@@ -37,7 +37,7 @@ async def attempt(cluster, via, body, *, write=2, key=KEY):
         await cluster.create(via, body, key=key, write=write)
     except IdempotencyKeyReused:
         return "refused"
-    except (StoreError, NoAnswer):
+    except StoreError, NoAnswer:
         return "unknown"
     return "created"
 

@@ -66,7 +66,7 @@ class Target:
         with Client(self.urls[tenant], session=False) as client:
             try:
                 return client.get(key=key)
-            except (NotFound, Deleted):
+            except NotFound, Deleted:
                 return None
 
     def content(self, key, tenant=""):

@@ -269,7 +269,7 @@ class Served:
     tracer: Tracer
     capacity: Capacity
     service: Service
-    own: "LocalReplica | None"
+    own: LocalReplica | None
     #: The metrics of calls to the store.
     calls: CoordinatorMetrics
 

@@ -90,7 +90,7 @@ class _Section:
     """Consecutive entries of an index file that have the same partition and family."""
 
     def __init__(
-        self, name: str, partition: int, family: int, columns: "list[array[int]]", offset_bytes: int
+        self, name: str, partition: int, family: int, columns: list[array[int]], offset_bytes: int
     ) -> None:
         self.file_name, self.partition, self.family = name, partition, family
         self.numbers, self.digests, self.record_counts = columns
@@ -158,7 +158,7 @@ class Index:
         #: By data file and bucket, the expiry time of each document.
         self._expiry_times: dict[tuple[BackupFile, int], dict[bytes, int]] = {}
 
-    def with_layers(self, layers: Sequence[BackupLayer]) -> "Index":
+    def with_layers(self, layers: Sequence[BackupLayer]) -> Index:
         """Return the index of other layers of this backup. It reads only their new files."""
         index = Index(self.storage, layers, self._sections_by_file)
         files = {part.data for part in index._parts}
@@ -364,7 +364,7 @@ def _read_sections(storage: Storage, file: BackupFile) -> list[_Section]:
     return sections
 
 
-def _column(table: bytes, row_bytes: int, offset: int, size: int) -> "array[int]":
+def _column(table: bytes, row_bytes: int, offset: int, size: int) -> array[int]:
     """Return one big-endian field of all rows, without a loop over the rows."""
     column = array("Q")
     widened = bytearray(len(table) // row_bytes * column.itemsize)

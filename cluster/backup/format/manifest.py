@@ -115,7 +115,7 @@ class BackupLayer(msgspec.Struct, frozen=True):
     def files(self) -> list[BackupFile]:
         return [file for part in self.parts for file in (part.data, part.index)]
 
-    def with_part(self, old: LayerPart, new: LayerPart) -> "BackupLayer":
+    def with_part(self, old: LayerPart, new: LayerPart) -> BackupLayer:
         parts = [new if part == old else part for part in self.parts]
         return msgspec.structs.replace(self, parts=parts)
 
@@ -364,7 +364,7 @@ def _matches_checksum(content: bytes | bytearray) -> bool | None:
     """Return whether a manifest is intact, or None if it is valid JSON without a checksum."""
     try:
         fields = msgspec.json.decode(content, type=dict[str, object])
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return False
     checksum = fields.pop(_CHECKSUM_FIELD, None)
     return checksum == _checksum_of(fields) if checksum else None
@@ -406,7 +406,7 @@ def _shape_problems(configuration: ClusterConfiguration) -> Iterator[str]:
     for disk in configuration.unwiped_disks:
         try:
             validate_entry(*encode_former_disk(disk))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             yield f"the former disk of {disk.node!r} is invalid"
 
 

@@ -35,7 +35,7 @@ class Origin(msgspec.Struct, frozen=True):
     tenants: tuple[str, ...] = ()
 
     @classmethod
-    def of_backup(cls, manifest: Manifest) -> "Origin":
+    def of_backup(cls, manifest: Manifest) -> Origin:
         """Return the cluster of which a backup was taken."""
         access = ClusterRegistry()
         access.merge(manifest.access or (), now_s=0)

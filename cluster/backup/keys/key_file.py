@@ -109,7 +109,7 @@ def _parse_lines(text: str, source: str) -> BackupKeys:
                 recipients.add(str(x25519.Recipient.from_str(line[prefix.end() :])))
             elif line and not line.startswith("#"):
                 identities.append(x25519.Identity.from_str(line))
-        except (IdentityError, RecipientError):
+        except IdentityError, RecipientError:
             cause = key_errors.describe_invalid_line(line, is_recipient=bool(prefix))
             raise UsageError(f"line {number} of {source} {cause}") from None
     if not identities:

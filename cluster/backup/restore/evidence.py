@@ -71,7 +71,7 @@ def probe_target(target: str, var: ClusterDirectory, timeout_s: float | None) ->
     return found or Probe(problem=f"{target} does not respond")
 
 
-def _in_child(read: Callable[[], _T], kind: type[_T], timeout_s: float | None) -> _T | None:
+def _in_child[_T](read: Callable[[], _T], kind: type[_T], timeout_s: float | None) -> _T | None:
     """Call a function in a child process. Returns None if that dies or takes too long."""
     reader, writer = os.pipe()
     if not (pid := os.fork()):
@@ -203,7 +203,7 @@ def _read_registry(database: Path, settings: ClusterSettings) -> ClusterRegistry
                 print_stderr(f"stele: a write was in flight at the last stop; truncated {cut}.")
             entries = [*_read_entries(database)]
         registry.merge(entries, now_s=0)
-    except (DatabaseCorrupt, ValueError):
+    except DatabaseCorrupt, ValueError:
         return None
     except leveldb.Error as error:
         if is_corruption(error):

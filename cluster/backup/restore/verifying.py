@@ -126,7 +126,7 @@ async def compare_with_cluster(
                 comparison = BackupComparison(nodes, baseline, partitions, count_difference)
                 facts += await comparison.run()
                 break
-            except (BackupError, OSError):
+            except BackupError, OSError:
                 # A follower replaces index files all the time.
                 if (newer := backup.reread_manifest_if_changed(manifest)) is None:
                     raise

@@ -389,7 +389,7 @@ class DirectoryStorage(Storage):
         try:
             with self.open(_LOCK_FILE) as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             return True
         return False
 

@@ -115,7 +115,7 @@ async def releasing_if_unreadable(client: BackupClient) -> AsyncIterator[None]:
     """Release the waiting nodes if the enclosed access to the backup fails (rule 6)."""
     try:
         yield
-    except (BackupError, OSError):
+    except BackupError, OSError:
         await send_gate_order(client, GateOrder())
         raise
 

@@ -29,7 +29,7 @@ _SLOW_STOP_MESSAGE: Final = "stele: finishing a last update; a second Ctrl-C or 
 def follow_until_signal(
     follower: Follower,
     cluster: Cluster,
-    key_file: "KeyFile",
+    key_file: KeyFile,
     interval_s: float,
     report: Callable[[Outcome], None],
 ) -> bool:

@@ -104,7 +104,7 @@ class Target:
     @classmethod
     def open_or_create(
         cls, storage: Storage, info: BackupClusterInfo, random_bytes: Callable[[int], bytes]
-    ) -> "Target":
+    ) -> Target:
         """Open a cluster's backup or an empty location, and apply rule 4. This needs the lock."""
         if stored := read_manifest(storage):
             if mismatch := describe_cluster_mismatch(storage, stored, info):
@@ -123,7 +123,7 @@ class Target:
         stored: Manifest | None,
         empty: Manifest,
         random_bytes: Callable[[int], bytes],
-    ) -> "Target":
+    ) -> Target:
         """Return a backup without layers, whose first commit replaces the stored one."""
         target = cls(storage, empty, random_bytes)
         target._stored, target._protected = stored, {*storage.layer_file_sizes(), MANIFEST_FILE}

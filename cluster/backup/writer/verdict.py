@@ -35,7 +35,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     #: Whether the cluster has forgotten the backup, and has another configuration.
     has_lost_configuration: bool = False
 
-    def __add__(self, other: "Facts") -> "Facts":
+    def __add__(self, other: Facts) -> Facts:
         return Facts(
             unread=self.unread | other.unread,
             doubtful=self.doubtful + other.doubtful,

@@ -24,7 +24,7 @@ class Result(NamedTuple):
     #: Empty if the command succeeded.
     error: str
 
-    def check(self) -> "Result":
+    def check(self) -> Result:
         """Return the result, or raise Transient if the command failed."""
         if self.error:
             raise Transient(self.error)

@@ -34,7 +34,7 @@ class Health:
     #: When the current series of errors started; None if the last iteration succeeded.
     first_error_s: float | None = None
 
-    def after(self, outcome: Outcome, now_s: float) -> "Health":
+    def after(self, outcome: Outcome, now_s: float) -> Health:
         if outcome is Outcome.RECONCILED:
             return Health(now_s, ready=True, errors=self.errors)
         if outcome in (Outcome.PROGRESSING, Outcome.WAITING):

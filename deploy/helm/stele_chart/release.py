@@ -56,7 +56,7 @@ class Release:
     rotation_force: int = 0
 
     @classmethod
-    def from_environment(cls) -> "Release":
+    def from_environment(cls) -> Release:
         return cls(**json.loads(os.environ["STELE_RELEASE"]))
 
     @property

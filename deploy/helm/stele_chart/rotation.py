@@ -27,12 +27,12 @@ class Stage(NamedTuple):
     phase: str = "complete"
 
     @classmethod
-    def of(cls, table: Mapping[str, Any]) -> "Stage":
+    def of(cls, table: Mapping[str, Any]) -> Stage:
         """Read the stage from the parsed ca.key, or from a file's [trust] table."""
         return cls(**{key: table[key] for key in cls._fields if key in table})
 
     @classmethod
-    def of_files(cls, files: Mapping[str, str]) -> "Stage":
+    def of_files(cls, files: Mapping[str, str]) -> Stage:
         return cls.of(tomllib.loads(files["ca.key"]))
 
     @property

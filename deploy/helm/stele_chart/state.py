@@ -67,7 +67,7 @@ class Cluster:
     unpacked: bool = False
 
     @classmethod
-    def from_secret(cls, data: Mapping[str, str]) -> "Cluster":
+    def from_secret(cls, data: Mapping[str, str]) -> Cluster:
         """Parse a Secret's data. Raises ValueError if it is corrupt."""
         stored = json.loads(data.get(_STATE_FILE, "{}"))
         # Ignore unknown fields, which a later chart version may have written before a rollback.
@@ -131,13 +131,13 @@ class Cluster:
             data[FORMAT_FILE] = str(agreed)
         return self._stored(data)
 
-    def accepting(self, tables: Tables) -> "Cluster":
+    def accepting(self, tables: Tables) -> Cluster:
         """Return the cluster with these settings in all files, as the fallback for invalid ones."""
         previous = keys_of(self.state.accepted or {})
         files = _with_settings(self.files, configured(self.operator, tables, previous))
         return replace(self, files=files, state=replace(self.state, accepted=tables))
 
-    def edited(self, files: Mapping[str, str]) -> "Cluster":
+    def edited(self, files: Mapping[str, str]) -> Cluster:
         """Return the cluster with the files that a `stele` command wrote, but the same settings.
 
         Commands copy the running nodes' settings into the files. During a rollout those are not
@@ -145,7 +145,7 @@ class Cluster:
         """
         return replace(self, files=_with_settings(files, self.operator))
 
-    def rotated(self, files: Mapping[str, str]) -> "Cluster":
+    def rotated(self, files: Mapping[str, str]) -> Cluster:
         """Return the cluster with the credentials in these files, but the same nodes.
 
         Commands copy gossiped addresses into the files, and a stolen node file can alter those.

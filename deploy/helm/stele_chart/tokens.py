@@ -56,7 +56,7 @@ def read_token(secret: Mapping[str, str], cluster_id: str, authority: str) -> To
         if claims["iss"] != f"stele:{cluster_id}" or secret["ca.crt"] != authority:
             return None
         return Token(_rights(claims.get("tenant", ""), claims["scope"].split()), claims["iat"])
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return None
 
 

@@ -613,7 +613,7 @@ def _validate_create_request(request: CreateRequest, body: bytes, strings: int) 
         raise RequestRefused("invalid-document", detail)
 
 
-def _decode_or_reject(
+def _decode_or_reject[T](
     decoder: msgspec.json.Decoder[T],
     part: bytes | msgspec.Raw,
     length: int,

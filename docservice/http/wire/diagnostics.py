@@ -135,7 +135,7 @@ def _split_into_raw_fields(part: bytes) -> dict[str, bytes] | None:
         return None
     try:
         fields = msgspec.json.decode(part, type=dict[str, msgspec.Raw])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     return {name: bytes(value).strip() for name, value in fields.items()}
 
@@ -153,7 +153,7 @@ def _check_encoding(value: bytes) -> str:
 def _check_attributes(value: bytes) -> str:
     try:
         msgspec.json.decode(value, type=Attributes)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         names = ", ".join(Attributes.__struct_fields__)
         return f"is invalid; it must be an object with any of: {names} (see /docs for their values)"
     return ""
@@ -174,7 +174,7 @@ def _check_array(value: bytes) -> str:
 def _check_strings(value: bytes) -> str:
     try:
         msgspec.json.decode(value, type=list[str])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return _check_array(value) or "has an item that is not a string"
     return ""
 
@@ -212,7 +212,7 @@ def _check_generation(value: bytes) -> str:
 def _check_time(value: bytes) -> str:
     try:
         msgspec.json.decode(value, type=Timestamp)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return f"is {_describe_value(value)}; it must be a time such as 2030-01-31T12:00:00.000Z"
     return ""
 
@@ -225,7 +225,7 @@ def _decode_json_string(value: bytes) -> str:
     """Decode a JSON string. Any other value, and invalid UTF-8, gives an empty string."""
     try:
         return msgspec.json.decode(value, type=str)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return ""
 
 

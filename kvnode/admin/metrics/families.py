@@ -42,7 +42,9 @@ class MetricCollector(Collector):
 @overload
 def gauge(name: str, help_text: str, value: float) -> Metric: ...
 @overload
-def gauge(name: str, help_text: str, value: Mapping[_Label, float], *, by: str) -> Metric: ...
+def gauge[_Label: str](
+    name: str, help_text: str, value: Mapping[_Label, float], *, by: str
+) -> Metric: ...
 @overload
 def gauge(
     name: str, help_text: str, value: Mapping[_TwoLabels, float], *, by: _TwoLabels
@@ -62,7 +64,9 @@ def gauge(
 @overload
 def counter(name: str, help_text: str, value: float) -> Metric: ...
 @overload
-def counter(name: str, help_text: str, value: Mapping[_Label, float], *, by: str) -> Metric: ...
+def counter[_Label: str](
+    name: str, help_text: str, value: Mapping[_Label, float], *, by: str
+) -> Metric: ...
 @overload
 def counter(
     name: str, help_text: str, value: Mapping[_TwoLabels, float], *, by: _TwoLabels
@@ -93,7 +97,7 @@ def summary(
     return family
 
 
-def histogram(
+def histogram[_Label: str](
     name: str, help_text: str, value: Mapping[_Label, HistogramBuckets], *, by: str
 ) -> Metric:
     """Build a histogram with one label."""
@@ -103,7 +107,7 @@ def histogram(
     return family
 
 
-def _label_tuples_and_values(
+def _label_tuples_and_values[_Value](
     values: Mapping[Any, _Value],
 ) -> Iterator[tuple[tuple[str, ...], _Value]]:
     return ((_as_tuple(labels), value) for labels, value in values.items())

@@ -72,7 +72,7 @@ class Departure(ServiceBase):
         self._give_up_at_s = inf
         self._sleeper.wake()
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         if not self.is_pending:
             return self._sleeper.sleep()
         epoch = self._rings.layouts[self._region].epoch

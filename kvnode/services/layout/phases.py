@@ -217,7 +217,7 @@ class LayoutPhaseService(ServiceBase):
         longest_s = max(timeout_s, BACKGROUND_REQUEST_TIMEOUT_S)
         self._request_duration_max_s = longest_s + _DEADLINE_OVERRUN_MARGIN_S
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         now_s = self._clock.monotonic_s()
         layout = self.own_region_layout
         if not layout.is_stable and self._node in layout.ids:

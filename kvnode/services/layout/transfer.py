@@ -238,7 +238,7 @@ class PartitionTransfer(ServiceBase):
                 for peer in self._peers_left_to_repair_with(partition):
                     self._ledger.request_repair(partition, peer)
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         self._request_repairs()
         if self._unowned_partitions_with_records is None:
             self._unowned_partitions_with_records = self._find_unowned_partitions_with_records()

@@ -207,7 +207,7 @@ class RegionCatchUp(ServiceBase):
             is_only_cut_off = lag is None or lag.is_only_cut_off
             self._lags[region] = _Lag(now_s + HANDOVER_S, now_s, is_only_cut_off)
 
-    async def run_once(self) -> "asyncio.Future[None]":
+    async def run_once(self) -> asyncio.Future[None]:
         self._update()
         if self._is_in_service and (self._states.is_returning or self._states.regions_ahead):
             absence_count, lags = self._absence_count, dict(self._lags)

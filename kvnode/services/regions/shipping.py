@@ -121,7 +121,7 @@ class CrossRegionShipper(OutboxReader):
         self.shipped_count = 0
         self.shipped_bytes = 0
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         work = await self._send_queued_batches()
         self._log_progress()
         has_outbox = self._target_region in self._outbox.regions
@@ -243,7 +243,7 @@ class CrossRegionShipper(OutboxReader):
 
     def _send_batch(
         self, target: NodeId, batch: _Batch
-    ) -> "asyncio.Future[Empty | RpcFailure] | None":
+    ) -> asyncio.Future[Empty | RpcFailure] | None:
         if not batch.records:
             return None
         codec, packed = self._batch_packer.pack(batch.records)
@@ -292,7 +292,7 @@ class CrossRegionShipper(OutboxReader):
 
 
 def _end_trace_spans(
-    spans: Sequence[OpenSpan], completed: "asyncio.Future[Empty | RpcFailure]"
+    spans: Sequence[OpenSpan], completed: asyncio.Future[Empty | RpcFailure]
 ) -> None:
     if completed.cancelled():
         return

@@ -93,7 +93,7 @@ class DocumentPlan(msgspec.Struct, frozen=True):
     #: Whether the document's own tombstone is only for its stale copies (rule 9).
     erases_only_stale_copies: bool = False
 
-    def failed(self, error: str) -> "DocumentPlan":
+    def failed(self, error: str) -> DocumentPlan:
         """Return this plan with an error instead of a result. Its tombstones are still sent."""
         return replace(self, report=replace(self.report, result=None, error=error))
 

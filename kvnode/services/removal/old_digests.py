@@ -23,7 +23,7 @@ class OldDigestEraser(ServiceBase):
         self._sleeper = Sleeper()
         self._replica.records.on_old_digests = self._sleeper.wake
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         if self._disk.out_of_space:
             return RunOutcome.IDLE
         if not self._replica.records.drop_old_digests():

@@ -72,7 +72,7 @@ class OrderSync(ServiceBase):
         has_more = bool(self._orders.states) and self._is_behind(offer.sender)
         return OfferResponse(self._context.incarnation.incarnation_id, lacking, has_more)
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         if not self._orders.states:
             return self._sleeper.sleep()
         peers = list(filter(self._is_behind, self._transport.peers_with_open_connection()))

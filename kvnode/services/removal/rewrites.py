@@ -73,7 +73,7 @@ class UrgentRewriter(ServiceBase):
         while not rewrite.is_done:
             await self._erasure.advance_to(rewrite.pass_number)
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         self.interval_s, number = _BATCHING_INTERVAL_S, self._urgent_pass
         finished, now_s = self._erasure.finished_pass_count, self._clock.monotonic_s()
         if finished >= self._wanted_pass:

@@ -171,7 +171,7 @@ class AntiEntropy(ServiceBase):
         if not self._peers_left_in_repair_job:
             self._jobs.end(job)
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         now_s = self._clock.monotonic_s()
         if not self._background_throttle.allowed_bytes(self.name, now_s):
             return RunOutcome.THROTTLED

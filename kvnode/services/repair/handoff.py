@@ -104,7 +104,7 @@ class Handoff(ServiceBase):
         state = self._target_states.get(target)
         return max(0.0, state.backoff.retry_at_s - self._clock.monotonic_s()) if state else 0.0
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         work = await self._deliver_some_hints()
         # While there are hints, polling notices that a target is up, or that a hint has expired.
         if work is RunOutcome.IDLE and not self._hints.stored_count:
@@ -280,7 +280,7 @@ class Handoff(ServiceBase):
         try:
             held = self._replica.get(document_id)
             return held is not None and merge(held[0], decode(document_id, record)) is held[0]
-        except (Unreadable, UnsupportedFormat):
+        except Unreadable, UnsupportedFormat:
             return False
 
     async def _deliver_batch(self, target: NodeId, batch: list[_HintDelivery]) -> None:

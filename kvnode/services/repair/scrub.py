@@ -245,7 +245,7 @@ class Scrub(ServiceBase):
                     if encoded is None:
                         continue
                     verify(document_id, encoded)
-                except (Unreadable, UnsupportedFormat):
+                except Unreadable, UnsupportedFormat:
                     # The digest can't be computed without this record.
                     self._state.suspect(leaf_number_of(document_id))
                     return count

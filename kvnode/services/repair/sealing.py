@@ -148,7 +148,7 @@ class SealingCheck(ServiceBase):
             repaired_page_count=file.corrupt_copy_count if file else 0,
         )
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         if self._is_first_run:
             self._is_first_run = False
             self._resume_rewrite()
@@ -268,7 +268,7 @@ class SealingCheck(ServiceBase):
                 if (current := records.get_including_uncommitted(document_id)) is not None:
                     verify(document_id, current)
                     self._subjects.reindex(document_id, current)
-            except (Unreadable, UnsupportedFormat):
+            except Unreadable, UnsupportedFormat:
                 state.has_unreadable_records = True
         state.reindexed_until = page[-1][0] if page else None
 

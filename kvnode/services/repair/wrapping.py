@@ -110,7 +110,7 @@ class Wrapping(ServiceBase):
         self._sleeper.wake()
         return self.status()
 
-    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+    async def run_once(self) -> RunOutcome | asyncio.Future[None]:
         try:
             if self._remaining:
                 await self._rewrap_next_pages()

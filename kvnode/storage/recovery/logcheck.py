@@ -295,7 +295,7 @@ def parse_manifest(manifest: bytes) -> FilesListedInManifest | None:
                     live.pop(values[1], None)
                 elif tag == _TABLE_ADDED_TAG:
                     live[values[1]] = Table(values[1], values[0], *keys)
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return None
     return FilesListedInManifest(log_number, live)
 

@@ -15,7 +15,7 @@ from kvnode.storage.recovery.replacement import mark_corrupt
 _T = TypeVar("_T")
 
 
-async def open_when_readable(open_engine: Callable[[frozenset[int]], _T], log: Log) -> _T:
+async def open_when_readable[_T](open_engine: Callable[[frozenset[int]], _T], log: Log) -> _T:
     """Call ``open_engine`` until the disk reads the database. Raises CannotStart.
 
     Its argument has the pages of the key files that count as bad. A bad sector in one of LevelDB's

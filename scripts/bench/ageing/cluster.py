@@ -56,7 +56,7 @@ class Usage(NamedTuple):
     #: Its CPU seconds, and its service.
     longest_step: tuple[float, str]
 
-    def file_bytes_since(self, before: "Usage") -> int:
+    def file_bytes_since(self, before: Usage) -> int:
         """Return the bytes written since then, except those sent on connections that are open."""
         sent = self.sent_bytes_by_socket - before.sent_bytes_by_socket
         return self.written_bytes - before.written_bytes - sent.total()

@@ -119,7 +119,7 @@ class _Clients:
         self._lives = lives
         self._responded = deque[Iterator[Request]]()
 
-    def __iter__(self) -> "_Clients":
+    def __iter__(self) -> _Clients:
         return self
 
     def __next__(self) -> Request:

@@ -90,7 +90,7 @@ def _written_bytes(cluster: LocalCluster) -> float:
     return float(value)
 
 
-def _measure_until(cluster: LocalCluster, ids: list[str], end: "Future[Any]") -> list[float]:
+def _measure_until(cluster: LocalCluster, ids: list[str], end: Future[Any]) -> list[float]:
     """Return the latencies of a read, a create, a read and so on."""
     body = json.dumps({"content": "x" * _CONTENT_BYTES})
 

@@ -110,7 +110,7 @@ def _measure(application: Application, duration_s: int, warm_up_s: int = 0) -> l
     return latencies_s[warm_up_s * _REQUESTS_PER_S :]
 
 
-def _erase(application: Application, people: Sequence[Person], is_connected: "Event") -> None:
+def _erase(application: Application, people: Sequence[Person], is_connected: Event) -> None:
     """Start the erasures at a fixed rate, and wait for their responses."""
     idle: SimpleQueue[HTTPConnection] = SimpleQueue()
 

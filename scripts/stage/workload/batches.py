@@ -166,7 +166,7 @@ def _new_content() -> Content:
     return Content(new_content(_CONTENT_BYTES))
 
 
-async def _repeat(attempt: Callable[[list[T]], Awaitable[list[T]]], pending: list[T]) -> None:
+async def _repeat[T](attempt: Callable[[list[T]], Awaitable[list[T]]], pending: list[T]) -> None:
     """Call ``attempt``, which returns the items that are still pending, until none is left."""
     deadline_s = time.monotonic() + PATIENCE_S
     for attempts in count(1):
@@ -176,7 +176,7 @@ async def _repeat(attempt: Callable[[list[T]], Awaitable[list[T]]], pending: lis
         await asyncio.sleep(_RETRY_S)
 
 
-async def _repeat_for_each(is_done: Callable[[T], Awaitable[bool]], items: Iterable[T]) -> None:
+async def _repeat_for_each[T](is_done: Callable[[T], Awaitable[bool]], items: Iterable[T]) -> None:
     async def attempt(pending: list[T]) -> list[T]:
         done = await _map_concurrently(is_done, pending)
         return [item for item, item_is_done in zip(pending, done, strict=True) if not item_is_done]
@@ -184,7 +184,9 @@ async def _repeat_for_each(is_done: Callable[[T], Awaitable[bool]], items: Itera
     await _repeat(attempt, list(items))
 
 
-async def _map_concurrently(function: Callable[[T], Awaitable[U]], items: Iterable[T]) -> list[U]:
+async def _map_concurrently[T, U](
+    function: Callable[[T], Awaitable[U]], items: Iterable[T]
+) -> list[U]:
     limit = asyncio.Semaphore(_CONCURRENCY)
 
     async def limited(item: T) -> U:

@@ -150,7 +150,7 @@ class Connections:
         return stream
 
 
-async def _send_to_any(addresses: Sequence[str], send: Callable[[str], Awaitable[T]]) -> T:
+async def _send_to_any[T](addresses: Sequence[str], send: Callable[[str], Awaitable[T]]) -> T:
     *others, last = random.sample(addresses, len(addresses))
     for address in others:
         try:

@@ -82,7 +82,7 @@ class Operation(msgspec.Struct, eq=False):
     disturbed: bool = False
     #: The number of its session, and the earlier answers in that session, oldest first.
     session: int | None = None
-    heard_before: tuple["Operation", ...] = ()
+    heard_before: tuple[Operation, ...] = ()
     #: All arrivals of one put or take have the same nonce.
     nonce: str = ""
     #: What a repeat was told of another arrival. That may be long past, so only ``endings`` judges

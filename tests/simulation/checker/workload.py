@@ -475,6 +475,6 @@ async def _succeeds(request):
     """Send a request, and return whether it succeeded. The history records a failure."""
     try:
         await request
-    except (StoreError, NoAnswer):
+    except StoreError, NoAnswer:
         return False
     return True

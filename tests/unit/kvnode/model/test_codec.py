@@ -156,7 +156,7 @@ def refused(document_id, encoded):
     for read in (verify, decode):
         try:
             read(document_id, encoded)
-        except (CorruptRecord, UnsupportedFormat):
+        except CorruptRecord, UnsupportedFormat:
             refusals += 1
     assert refusals in (0, 2), "what verify takes, decode must take"
     return refusals == 2

@@ -53,7 +53,7 @@ def test_only_compressible_batches_are_compressed():
 def test_malformed_batch_raises_only_value_or_type_error(codec, batch):
     try:
         parse_record_pairs(unpack_batch(codec, batch), 1024)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return
 
 

@@ -2,13 +2,10 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
-
-_Item = TypeVar("_Item")
 
 
-async def for_each_concurrently[_Item](
-    function: Callable[[_Item], Awaitable[None]], items: Iterable[_Item], concurrency: int
+async def for_each_concurrently[Item](
+    function: Callable[[Item], Awaitable[None]], items: Iterable[Item], concurrency: int
 ) -> None:
     """Process all items, ``concurrency`` at a time. The first error cancels the rest."""
     remaining = iter(items)

@@ -3,16 +3,13 @@
 import signal
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec
 
 import typer
 
 from cluster.errors import Interrupted
 
-_P = ParamSpec("_P")
 
-
-def run[**_P](name: str, command: Callable[_P, None]) -> None:
+def run[**P](name: str, command: Callable[P, None]) -> None:
     """Parse the command line and call ``command``, whose parameters define the options.
 
     Ctrl-C and SIGTERM exit with code 130, after the command's ``finally`` blocks have cleaned up.
@@ -20,7 +17,7 @@ def run[**_P](name: str, command: Callable[_P, None]) -> None:
     """
 
     @wraps(command)
-    def interruptible(*arguments: _P.args, **options: _P.kwargs) -> None:
+    def interruptible(*arguments: P.args, **options: P.kwargs) -> None:
         try:
             command(*arguments, **options)
         except KeyboardInterrupt, Interrupted:

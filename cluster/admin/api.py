@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 import msgspec
 
@@ -48,7 +48,6 @@ _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FOR
 _ERROR_TEXT_CHARS_MAX: Final = 200
 #: The errors of a connection that the other side has closed.
 _DISCONNECT_ERRORS: Final = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
-_Response = TypeVar("_Response")
 
 
 #: The attribute of a node's settings that holds its ``_TLSContexts``. It is never serialised.
@@ -323,13 +322,13 @@ def open_response(
             connection.close()
 
 
-def send[_Response](
+def send[Response](
     node: NodeSettings,
-    request: Request[_Response],
+    request: Request[Response],
     timeout_s: float | None = None,
     *,
     reuse: http.client.HTTPConnection | None = None,
-) -> _Response:
+) -> Response:
     """Send a request to a node, and decode the response. Raises NoResponse or RequestRejected.
 
     Args:
@@ -357,5 +356,5 @@ def send[_Response](
                 f"{node.id} responded to {route.path} with status {response.status}: {reason}"
             )
         if (response_type := route.response_type()) is bytes:
-            return cast("_Response", response.read())
+            return cast("Response", response.read())
         return msgspec.json.decode(response.read(_RESPONSE_BYTES_MAX), type=response_type)

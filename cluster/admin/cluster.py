@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,9 +27,6 @@ from kvnode.views.findings import describe_finding
 from kvnode.views.formatting import format_list
 from kvnode.views.members import ClusterView, Roster
 from kvnode.views.routes import Request
-
-_Result = TypeVar("_Result")
-_Item = TypeVar("_Item")
 
 #: The maximum number of nodes that are queried concurrently. If all these requests hang, the
 #: remaining nodes are not queried until one times out.
@@ -50,10 +47,10 @@ class ClusterDenied(ClusterUnreachable):
     """Nodes are running, but they reject the operator or belong to another cluster."""
 
 
-class Responses[_Result](NamedTuple):
+class Responses[Result](NamedTuple):
     """The results of sending a request to several nodes, by node id."""
 
-    received: dict[str, _Result]
+    received: dict[str, Result]
     errors: dict[str, NoResponse]
 
 
@@ -203,13 +200,13 @@ class Cluster:
 
     # Requests. All of these raise RequestRejected if a node rejects the request.
 
-    def send(self, node: NodeSettings, request: Request[_Result]) -> _Result:
+    def send[Result](self, node: NodeSettings, request: Request[Result]) -> Result:
         """Send a request to one node. Raises ClusterUnreachable."""
         return self.send_to_any(request, [node])
 
-    def send_to_any(
-        self, request: Request[_Result], nodes: Sequence[NodeSettings] | None = None
-    ) -> _Result:
+    def send_to_any[Result](
+        self, request: Request[Result], nodes: Sequence[NodeSettings] | None = None
+    ) -> Result:
         """Try the nodes in turn, and return the first response. Raises ClusterUnreachable."""
         nodes = self.addressable_nodes if nodes is None else nodes
         errors, rejections = list[NoResponse](), list[RequestRejected]()
@@ -228,15 +225,15 @@ class Cluster:
             errors.append(response)
         raise rejections[0] if rejections else unreachable_error(nodes, *errors)
 
-    def send_to_all(
-        self, request: Request[_Result], nodes: Sequence[NodeSettings] | None = None
-    ) -> Responses[_Result]:
+    def send_to_all[Result](
+        self, request: Request[Result], nodes: Sequence[NodeSettings] | None = None
+    ) -> Responses[Result]:
         """Send a request to all nodes at once. Raises ClusterUnreachable if none responds."""
         return self.query_each(lambda node: api.send(node, request), nodes)
 
-    def query_each(
-        self, query: Callable[[NodeSettings], _Result], nodes: Sequence[NodeSettings] | None = None
-    ) -> Responses[_Result]:
+    def query_each[Result](
+        self, query: Callable[[NodeSettings], Result], nodes: Sequence[NodeSettings] | None = None
+    ) -> Responses[Result]:
         """Like ``send_to_all``, with a function that queries one node or raises NoResponse."""
         nodes = self.nodes if nodes is None else nodes
         responses = self.try_each(query, nodes)
@@ -244,11 +241,11 @@ class Cluster:
             raise unreachable_error(nodes, *responses.errors.values())
         return responses
 
-    def try_each(
-        self, query: Callable[[NodeSettings], _Result], nodes: Sequence[NodeSettings]
-    ) -> Responses[_Result]:
+    def try_each[Result](
+        self, query: Callable[[NodeSettings], Result], nodes: Sequence[NodeSettings]
+    ) -> Responses[Result]:
         """Like ``query_each``, for a caller that reports the errors even if no node responds."""
-        responses: Responses[_Result] = Responses({}, {})
+        responses: Responses[Result] = Responses({}, {})
         results = map_in_threads(partial(self.try_query, query), nodes)
         for node, result in zip(nodes, results, strict=True):
             if isinstance(result, NoResponse):
@@ -257,13 +254,13 @@ class Cluster:
                 responses.received[node.id] = result
         return responses
 
-    def try_send(self, node: NodeSettings, request: Request[_Result]) -> _Result | NoResponse:
+    def try_send[Result](self, node: NodeSettings, request: Request[Result]) -> Result | NoResponse:
         """Send a request to one node, and return the response or the reason why there is none."""
         return self.try_query(lambda node: api.send(node, request), node)
 
-    def try_query(
-        self, query: Callable[[NodeSettings], _Result], node: NodeSettings
-    ) -> _Result | NoResponse:
+    def try_query[Result](
+        self, query: Callable[[NodeSettings], Result], node: NodeSettings
+    ) -> Result | NoResponse:
         """Like ``try_send``, with a function that queries the node or raises NoResponse."""
         try:
             result = query(node)
@@ -283,9 +280,9 @@ class Cluster:
         return self.has_just_failed(node.id), not is_preferred, not self._is_ready(node)
 
 
-def map_in_threads[_Item, _Result](
-    function: Callable[[_Item], _Result], items: Sequence[_Item]
-) -> list[_Result]:
+def map_in_threads[Item, Result](
+    function: Callable[[Item], Result], items: Sequence[Item]
+) -> list[Result]:
     """Apply a function to all items in threads, and return the results in order."""
     with ThreadPoolExecutor(max_workers=min(len(items) or 1, _CONCURRENCY_MAX)) as pool:
         return list(pool.map(function, items))

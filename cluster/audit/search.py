@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, Final, Generic, TypeVar
+from typing import BinaryIO, Final
 
 from cluster.audit import files
 from cluster.audit.node_keys import PAGE_BYTES, starts_with_valid_page
@@ -36,8 +36,6 @@ _TAR_MAGICS: Final = (b"ustar\x0000", b"ustar  \0")
 _TAR_MAGIC_OFFSET: Final = 257
 _AGE_MAGICS: Final = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED")
 _ROUNDS_MAX: Final = 50
-
-T = TypeVar("T", bound=Hashable)
 
 
 @dataclass

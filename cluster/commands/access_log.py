@@ -146,8 +146,8 @@ def _print_lines(call: Invocation, read_lines: Callable[[], Iterator[FoundLine]]
 
     widths = [0] * len(_HEADINGS)
     for row in read_rows():
-        widths = [*map(max, widths, map(len, row))]
-    _echo_all("  ".join(map(str.ljust, row, widths)).rstrip() for row in read_rows())
+        widths = [*map(max, widths, map(len, row), strict=True)]
+    _echo_all("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in read_rows())
 
 
 def _echo_all(lines: Iterator[str]) -> None:

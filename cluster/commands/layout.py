@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import typer
 from msgspec.structs import replace
@@ -44,7 +44,6 @@ from kvnode.views.layout import (
 )
 
 _WATCH_INTERVAL_S: Final = 1.0
-_MemberCounts = TypeVar("_MemberCounts", bound=MemberPartitionCounts)
 
 RegionOption = Annotated[
     str | None,
@@ -411,10 +410,10 @@ def _print_layout(
             call.report(f"staged: {', '.join(phrases)}")
 
 
-def _partition_share_table[_MemberCounts: MemberPartitionCounts](
-    members: Sequence[_MemberCounts],
+def _partition_share_table[MemberCounts: MemberPartitionCounts](
+    members: Sequence[MemberCounts],
     region: str,
-    extra_columns: Mapping[str, Callable[[Sequence[_MemberCounts]], str]],
+    extra_columns: Mapping[str, Callable[[Sequence[MemberCounts]], str]],
     *,
     show_all: bool,
 ) -> AutoFitTable:
@@ -443,8 +442,8 @@ def _partition_share_table[_MemberCounts: MemberPartitionCounts](
     )
 
 
-def _describe_joins_and_leaves[_MemberCounts: MemberPartitionCounts](
-    members: Sequence[_MemberCounts],
+def _describe_joins_and_leaves[MemberCounts: MemberPartitionCounts](
+    members: Sequence[MemberCounts],
 ) -> str:
     """Describe which nodes join or leave, such as ``a7 joins; a1, a2, a3 and 4 more leave``."""
     phrases = []

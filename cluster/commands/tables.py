@@ -14,7 +14,7 @@ Rules
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from rich.box import SIMPLE_HEAD
@@ -49,7 +49,6 @@ _SEVERITY_COLOURS: Final = {
 }
 #: Anything that ``print_renderables`` can print.
 Printable = RenderableType | tables.Table
-_Item = TypeVar("_Item")
 
 
 class AutoFitTable:
@@ -128,10 +127,10 @@ class AutoFitTable:
         yield table
 
 
-def node_table[_Item](
-    items: Sequence[_Item],
-    locate: Callable[[_Item], tuple[str, str, str]],
-    columns: Mapping[str, Callable[[Sequence[_Item]], str | Text]],
+def node_table[Item](
+    items: Sequence[Item],
+    locate: Callable[[Item], tuple[str, str, str]],
+    columns: Mapping[str, Callable[[Sequence[Item]], str | Text]],
     *,
     show_all: bool,
     text_columns: Sequence[str] = (),
@@ -158,12 +157,12 @@ def node_table[_Item](
     return AutoFitTable([*head, *columns], rows, numbers, optional_columns)
 
 
-def _group_by_zone[_Item](
-    items: Iterable[_Item], locate: Callable[[_Item], tuple[str, str, str]]
-) -> Iterator[tuple[tuple[str, str], list[_Item]]]:
+def _group_by_zone[Item](
+    items: Iterable[Item], locate: Callable[[Item], tuple[str, str, str]]
+) -> Iterator[tuple[tuple[str, str], list[Item]]]:
     """Group items by region and zone, or by region only if there are too many zones."""
-    groups: dict[tuple[str, str], list[_Item]] = {}
-    regions: dict[tuple[str, str], list[_Item]] = {}
+    groups: dict[tuple[str, str], list[Item]] = {}
+    regions: dict[tuple[str, str], list[Item]] = {}
     for item in items:
         _, region, zone = locate(item)
         groups.setdefault((region, zone), []).append(item)

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -36,7 +36,6 @@ from kvnode.views.recovery import (
     ScanPosition,
 )
 
-_Result = TypeVar("_Result")
 _Planned = list[tuple[bytes, DocumentRecovery]]
 _decode_planned: Final = msgspec.msgpack.Decoder(_Planned).decode
 _LENGTH_BYTES: Final = 4
@@ -125,7 +124,7 @@ class PeriodRecovery(AbstractContextManager["PeriodRecovery"]):
         received = self._query_nodes(partial(self._search_node, partitions))
         return sorted({stored_id for ids in received.values() for stored_id in ids})
 
-    def _query_nodes(self, query: Callable[[NodeSettings], _Result]) -> dict[str, _Result]:
+    def _query_nodes[Result](self, query: Callable[[NodeSettings], Result]) -> dict[str, Result]:
         """Return the responses of the nodes that have not failed so far (rule 1)."""
         received, errors = self._cluster.try_each(query, self._nodes)
         for name, error in errors.items():

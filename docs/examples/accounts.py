@@ -7,11 +7,8 @@ account, the cluster needs ``documents.reuse_deleted_keys``.
 import secrets
 from collections.abc import Callable, MutableMapping
 from contextlib import suppress
-from typing import TypeVar
 
 import stele
-
-T = TypeVar("T")
 
 
 class Accounts:

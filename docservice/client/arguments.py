@@ -18,12 +18,10 @@ from datetime import date, datetime, time, timedelta
 from enum import Enum
 from math import isfinite, isnan
 from numbers import Real
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
 from docservice.client.redaction import hide_credentials
-
-T = TypeVar("T")
 
 # The server imports these limits too.
 #: The maximum length of a key, in bytes of UTF-8.

@@ -9,7 +9,7 @@ one value, so their own filters decide which fields are sent.
 import sys
 from base64 import b64encode
 from dataclasses import dataclass
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from docservice.client.model import (
     ExtendedDocument,
@@ -18,8 +18,6 @@ from docservice.client.model import (
     TakenSecret,
     set_frozen_field,
 )
-
-_Class = TypeVar("_Class", bound=type[ExtendedDocument] | type[TakenSecret])
 
 
 class BinaryContent(bytes):
@@ -91,7 +89,7 @@ class _Binary:
         return content if isinstance(content, str) else BinaryContent(content)
 
 
-def _as_dataclass[_Class: type[ExtendedDocument] | type[TakenSecret]](cls: _Class) -> _Class:
+def _as_dataclass[Class: type[ExtendedDocument] | type[TakenSecret]](cls: Class) -> Class:
     dataclass(init=False, repr=False, eq=False, match_args=False)(cls)
     changed: Any = cls
     # In the class body, the property would count as the field's default value.

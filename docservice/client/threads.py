@@ -9,11 +9,9 @@ import sys
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from docservice.client import greenlets
-
-T = TypeVar("T")
 
 #: Guards the sessions, retry budgets and token calls of all clients. No IO is done while it is
 #: held. It is reentrant because a signal handler may use a client. It is held during a fork, so

@@ -246,7 +246,7 @@ class Creates:
         stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
         if options.has_idempotency_key:
             stored = list(stored)
-            entries = list(map(self._superseding_entry, creations, built, stored))
+            entries = list(map(self._superseding_entry, creations, built, stored, strict=True))
             if any(entries):
                 stored = await run_concurrently(
                     self._fail_unless_lost(session, document_id, entry, result, deadline_s)
@@ -306,7 +306,7 @@ class Creates:
                     self._sessions.record_live(session, document_id, create, now_ms)
                 return results
         else:
-            results = list(map(_to_create_result, built, stored))
+            results = list(map(_to_create_result, built, stored, strict=True))
         for (_, session, get_log_fields), (document_id, _), result in zip(
             creations, built, results, strict=True
         ):

@@ -14,15 +14,12 @@ Rules
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from docservice.consistency import at_least_majority
 from docservice.creation import NewDocument
 from kvnode.errors import Unavailable
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.store import WriteOptions
-
-R = TypeVar("R")
 
 
 async def create_preferring_election[R](

@@ -7,14 +7,10 @@ a stall after it leaves a date at which the client still waited.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from kvnode.errors import StoreError
 from kvnode.runtime.waits import ClientWait
 from kvnode.store import WriteOptions
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 async def create_unless_late[T, R](

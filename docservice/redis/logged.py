@@ -10,7 +10,7 @@ Rules
 """
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from docservice.authentication import TooManyTokens, Unauthorized
 from docservice.operations.keys import KeyService, UnchangedPutResult
@@ -23,7 +23,6 @@ from kvnode.access_log import Access, AccessLog, Actor, Trail
 from kvnode.model.attributes import subjects_in
 from kvnode.views.access_log import OK
 
-_Result = TypeVar("_Result", bound=FoundDocument | CreateSuccess | UnchangedPutResult)
 _AUTHENTICATION_FAILURES: Final = (Unauthorized.code, TooManyTokens.code)
 #: The outcome if the node has stopped during the operation.
 _ABANDONED: Final = "abandoned"
@@ -51,7 +50,9 @@ class _NotingKeyService(KeyService):
     ) -> CreateSuccess | UnchangedPutResult:
         return await self._note(new.key, self._keys.put(new, *arguments, **options))
 
-    async def _note(self, key: str, running: Awaitable[_Result]) -> _Result:
+    async def _note[Result: FoundDocument | CreateSuccess | UnchangedPutResult](
+        self, key: str, running: Awaitable[Result]
+    ) -> Result:
         access = Access(self.id_of_key(key), outcome=_ABANDONED)
         self.accesses.append(access)
         try:

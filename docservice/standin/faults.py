@@ -6,7 +6,7 @@ The wrappers report what a cluster's store would, so the service builds the real
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -31,9 +31,6 @@ from kvnode.store import (
     WriteResultOrError,
 )
 from kvnode.topology.ids import is_secret_id
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 _TIMED_OUT_TAGS_MAX: Final = 1024
 _UNAVAILABLE_MESSAGE: Final = "no replica is reachable (a fault that the test has injected)"
@@ -68,7 +65,7 @@ class FailingStore:
     def partition_for_new_id(self) -> int | None:
         return self._store.partition_for_new_id()
 
-    def batch(
+    def batch[T, R](
         self,
         write: BatchWriteFunction[T, R],
         item: T,

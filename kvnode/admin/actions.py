@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from kvnode.admin import erasure_routes, reports
 from kvnode.admin.access import access_routes
@@ -39,8 +39,6 @@ from kvnode.views.nodes import (
 from kvnode.views.recovery import CandidatesRequest, RecoveriesRequest
 from kvnode.views.routes import AdminRoute
 from kvnode.views.settings import SettingsChange
-
-_Argument = TypeVar("_Argument")
 
 
 def admin_routes(node: Node) -> Sequence[Route]:
@@ -149,8 +147,8 @@ def admin_routes(node: Node) -> Sequence[Route]:
     ]
 
 
-async def _start_durably[_Argument](
-    node: Node, start: Callable[[_Argument], Job], argument: _Argument
+async def _start_durably[Argument](
+    node: Node, start: Callable[[Argument], Job], argument: Argument
 ) -> Job:
     """Start a job that continues after a restart, and return it once a crash cannot undo that."""
     _refuse_if_disk_is_full(node)

@@ -73,7 +73,7 @@ async def recover_page(node: Node, request: RecoveriesRequest, operator: str) ->
         stored_ids = [*map(DocumentId, batch)]
         reports = await asyncio.gather(*map(page.recover, stored_ids))
         # This waits for the batch, which may also be recovering a deleted copy.
-        documents += await asyncio.gather(*map(page.erase_copies, stored_ids, reports))
+        documents += await asyncio.gather(*map(page.erase_copies, stored_ids, reports, strict=True))
     return Recoveries(documents)
 
 

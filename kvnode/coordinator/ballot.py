@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Literal
 
+import msgspec
+
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.voters import electorate_of
@@ -31,7 +33,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Accept, Prepare
 from kvnode.rpc.requests import request_with_tracing
 from kvnode.rpc.response_types import PrepareResponse, VoteResponse
-from kvnode.rpc.schema import Operation, Request, Response
+from kvnode.rpc.schema import Operation
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
@@ -188,7 +190,7 @@ class Ballot:
         is_majority = self.electorate.is_majority
         return is_majority(counted) or not is_majority([*counted, *self._pending])
 
-    def _send(
+    def _send[Request: msgspec.Struct, Response: msgspec.Struct | None](
         self,
         op: Operation[Request, Response],
         call_locally: Callable[..., None],

@@ -27,7 +27,7 @@ import asyncio
 from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from math import log2
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvnode.coordinator.backpressure import UNDELAYED_BYTES_MAX
 from kvnode.runtime.ports import Clock
@@ -40,9 +40,6 @@ from kvnode.store import (
     start_batch_write,
 )
 from kvnode.tracing import CURRENT_SPAN
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 #: The least and the most that a batch waits for more items under concurrent load. The event loop's
 #: timers have a resolution of one millisecond.
@@ -123,7 +120,7 @@ class WriteBatcher:
         self._items_in_flight = 0
         self._write_duration_s = 0.0
 
-    def add(
+    def add[T, R](
         self,
         write: BatchWriteFunction[T, R],
         item: T,

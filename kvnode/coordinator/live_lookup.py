@@ -83,7 +83,7 @@ class LiveLookups:
         records = await wait.result
         if records is None or len(records) != len(ids):
             return [None] * len(ids)
-        return list(map(_if_intact_and_live, ids, records))
+        return list(map(_if_intact_and_live, ids, records, strict=True))
 
 
 def _if_intact_and_live(document_id: bytes, encoded: bytes | None) -> bytes | None:

@@ -91,7 +91,7 @@ class ReceiptSigner:
     def verify(self, receipt: str, *, is_secure: bool) -> Claim:
         """Return what a receipt of this cluster has erased. Raises InvalidReceipt."""
         claim, (payload, *macs) = read_claim(receipt), _split(receipt)
-        has_id, has_secret = map(hmac.compare_digest, macs, self._macs(payload))
+        has_id, has_secret = map(hmac.compare_digest, macs, self._macs(payload), strict=True)
         if not has_id:
             raise InvalidReceipt(
                 f"the receipt is from another cluster, or was edited; {OTHER_IDENTITY_REMEDY}"

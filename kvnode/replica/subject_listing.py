@@ -49,7 +49,7 @@ async def list_subject(
     recoverable: list[RecoverableDocument] = []
     documents, resume_after = await _scan(replica, query, recoverable, gaps, unreadable, partitions)
     # A partition may have been fenced or rebuilt during the scan.
-    trust = bytearray(map(min, trust_before, _trust_by_partition(replica, partitions)))
+    trust = bytearray(map(min, trust_before, _trust_by_partition(replica, partitions), strict=True))
     for partition in range(partitions) if gaps or epoch != layout_epoch() else unreadable:
         trust[partition] = ReplicaTrust.NOTHING
     has_hints = _has_hints(replica, query, partitions)

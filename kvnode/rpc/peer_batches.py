@@ -20,12 +20,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
+
+import msgspec
 
 from kvnode.rpc.connection import ResponseCallback, RpcFailure
 from kvnode.rpc.operations import MERGE_RECORDS_MAX
 from kvnode.rpc.response_types import CreateAllResponse, Objections
-from kvnode.rpc.schema import Operation, Request
+from kvnode.rpc.schema import Operation
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
 
@@ -48,10 +50,6 @@ class PeerBatch(ABC):
         """Send the request. This is called once."""
 
 
-_Batch = TypeVar("_Batch", bound=PeerBatch)
-_BatchResponse = TypeVar("_BatchResponse", Objections, CreateAllResponse)
-
-
 def size_in_message(flat: Sequence[bytes]) -> int:
     """Estimate the size of alternating ids and records in a message."""
     return sum(map(len, flat[1::2])) + len(flat) // 2 * _RECORD_OVERHEAD_BYTES
@@ -69,13 +67,13 @@ class PeerBatcher:
         self._flush_handle: asyncio.Handle | None = None
         self._pause_s = inf
 
-    def request(
+    def request[Request: msgspec.Struct, BatchResponse: (Objections, CreateAllResponse)](
         self,
         peer: NodeId,
-        op: Operation[Request, _BatchResponse],
+        op: Operation[Request, BatchResponse],
         deadline_s: float,
         request: Request,
-        done: ResponseCallback[_BatchResponse],
+        done: ResponseCallback[BatchResponse],
     ) -> None:
         """Send a request of at most MERGE_RECORDS_MAX records. ``done`` gets its outcome."""
         *fields, flat = op.flatten(request)
@@ -85,13 +83,13 @@ class PeerBatcher:
         batch.senders.append((done, len(flat) // 2))
         self.schedule_flush(0.0)
 
-    def add(
+    def add[Batch: PeerBatch](
         self,
-        kind: Callable[..., _Batch],
+        kind: Callable[..., Batch],
         key: tuple[Hashable, ...],
         flat: Sequence[bytes],
         size_bytes: int,
-    ) -> _Batch:
+    ) -> Batch:
         """Add records to the batch ``kind(*key)``, and return it. Then call ``schedule_flush``."""
         batch = self._batches.get(key)
         if batch is not None and (

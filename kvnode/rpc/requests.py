@@ -9,7 +9,9 @@ must be idempotent.
 import asyncio
 from collections.abc import Iterable
 from functools import partial
-from typing import Final, Generic, NamedTuple
+from typing import Final, NamedTuple
+
+import msgspec
 
 from kvnode.rpc.connection import (
     FailureCode,
@@ -18,7 +20,7 @@ from kvnode.rpc.connection import (
     callback_that_resolves_future,
 )
 from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op, wrap_in_traced_request
-from kvnode.rpc.schema import Operation, Request, Response
+from kvnode.rpc.schema import Operation
 from kvnode.rpc.transport import Transport
 from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import NodeId
@@ -33,7 +35,7 @@ class Requester:
         self._clock = clock
         self._timeout_s = timeout_s
 
-    def send(
+    def send[Request: msgspec.Struct, Response: msgspec.Struct | None](
         self, node: NodeId, op: Operation[Request, Response], request: Request, size_bytes: int = 64
     ) -> asyncio.Future[Response | RpcFailure]:
         outcome: asyncio.Future[Response | RpcFailure] = asyncio.get_running_loop().create_future()
@@ -43,7 +45,7 @@ class Requester:
         )
         return outcome
 
-    async def send_all(
+    async def send_all[Request: msgspec.Struct, Response: msgspec.Struct | None](
         self, nodes: Iterable[NodeId], op: Operation[Request, Response], request: Request
     ) -> list[tuple[NodeId, Response | RpcFailure]]:
         sent = [(node, self.send(node, op, request)) for node in nodes]
@@ -63,7 +65,7 @@ _FAILOVER_ERROR_CODES: Final[tuple[FailureCode, ...]] = (
 )
 
 
-def request_with_tracing(
+def request_with_tracing[Request: msgspec.Struct, Response: msgspec.Struct | None](
     span: OpenSpan | None,
     transport: Transport,
     node: NodeId,
@@ -83,14 +85,14 @@ def request_with_tracing(
     transport.request(node, Op.TRACED, deadline_s, traced, size_bytes, on_outcome)
 
 
-def _end_span_and_pass_on_outcome(
+def _end_span_and_pass_on_outcome[Response: msgspec.Struct | None](
     child: OpenSpan, on_outcome: ResponseCallback[Response], outcome: Response | RpcFailure
 ) -> None:
     child.end(outcome.code if isinstance(outcome, RpcFailure) else "")
     on_outcome(outcome)
 
 
-class FailoverResult(NamedTuple, Generic[Response]):
+class FailoverResult[Response: msgspec.Struct | None](NamedTuple):
     """The result of ``request_with_failover``, which tries a request on one node after another."""
 
     #: The first response, or else the last node's failure.
@@ -112,7 +114,7 @@ def attempt_deadline_s(now_s: float, deadline_s: float) -> float:
     return now_s + (deadline_s - now_s) * _DEADLINE_FRACTION_PER_ATTEMPT
 
 
-async def request_with_failover(
+async def request_with_failover[Request: msgspec.Struct, Response: msgspec.Struct | None](
     transport: Transport,
     clock: Clock,
     nodes: Iterable[NodeId],

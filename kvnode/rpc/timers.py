@@ -13,7 +13,7 @@ connection notice slow requests before they time out.
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from kvnode.runtime.ports import Clock
 
@@ -59,9 +59,6 @@ class DeadlineEntry(Protocol):
 
     def expire(self) -> None:
         """Handle the timeout. This is called once, after the entry has been removed."""
-
-
-E = TypeVar("E", bound=DeadlineEntry)
 
 
 class DeadlineTracker[E: DeadlineEntry]:

@@ -6,9 +6,6 @@ stay, without the cost of maintaining an order.
 """
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 class ApproximateLruCache[T]:

@@ -11,11 +11,9 @@ import asyncio
 from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
-
-T = TypeVar("T")
 
 
 class SuspendedCoroutine[T](msgspec.Struct, eq=False):

@@ -398,7 +398,7 @@ def _layout_of_next_rebalance_step(layout: Layout) -> Layout:
             joining=(),
             leaving=(),
         )
-    new = tuple(map(_change_one_owner_toward_target, layout.new, layout.target))
+    new = tuple(map(_change_one_owner_toward_target, layout.new, layout.target, strict=True))
     return msgspec.structs.replace(
         layout, epoch=layout.epoch + 1, phase=RebalancePhase.FILL, old=layout.new, new=new
     )

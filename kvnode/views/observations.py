@@ -46,7 +46,7 @@ class Attempt(msgspec.Struct):
         progress, only the first and the last are kept. The others cannot affect the verdict.
         """
         series = [*self.statuses[-2:], status]
-        if len(series) == 3 and all(map(_has_only_progressed, series, series[1:])):
+        if len(series) == 3 and all(map(_has_only_progressed, series, series[1:], strict=False)):
             self.statuses[-1] = status
         else:
             self.statuses.append(status)

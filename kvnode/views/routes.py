@@ -6,14 +6,12 @@ build a ``Request``, and sends that through ``cluster.admin.cluster``.
 
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 from urllib.parse import quote, urlencode
 
 import msgspec
 
 from kvnode.topology.formats import UpgradeView
-
-_Response = TypeVar("_Response")
 
 
 class _LazyViews:
@@ -70,13 +68,13 @@ _UPGRADE_TIMEOUT_S: Final = 45.0
 _ERASURE_TIMEOUT_S: Final = 60.0
 
 
-class AdminRoute[_Response](msgspec.Struct, frozen=True):
+class AdminRoute[Response](msgspec.Struct, frozen=True):
     """A method and a path on the operations port, with the type of the response."""
 
     method: Literal["GET", "POST", "DELETE"]
     #: May have ``{parameters}``.
     path: str
-    response_type: Callable[[], type[_Response]]
+    response_type: Callable[[], type[Response]]
     timeout_s: float = DEFAULT_TIMEOUT_S
     #: Whether a node may reject a request that its peers would accept, for example because it is
     #: leaving its region or has a wrong clock.
@@ -84,7 +82,7 @@ class AdminRoute[_Response](msgspec.Struct, frozen=True):
 
     def __call__(
         self, *parameters: str, body: object = None, query: Mapping[str, object] | None = None
-    ) -> Request[_Response]:
+    ) -> Request[Response]:
         """Build a request with the path's parameters, in order."""
         segments = self.path.split("/")
         positions = [at for at, segment in enumerate(segments) if segment.startswith("{")]
@@ -93,35 +91,33 @@ class AdminRoute[_Response](msgspec.Struct, frozen=True):
         return Request(self, "/".join(segments) + (f"?{urlencode(query)}" if query else ""), body)
 
 
-class Request[_Response](msgspec.Struct, frozen=True):
+class Request[Response](msgspec.Struct, frozen=True):
     """A request that can be sent to any number of nodes."""
 
-    route: AdminRoute[_Response]
+    route: AdminRoute[Response]
     #: The path and the query string.
     target: str
     #: Bytes are sent unchanged, and other values as JSON.
     body: object = None
 
 
-def _get[_Response](
-    path: str, response: Callable[[], type[_Response]], timeout_s: float = DEFAULT_TIMEOUT_S
-) -> AdminRoute[_Response]:
+def _get[Response](
+    path: str, response: Callable[[], type[Response]], timeout_s: float = DEFAULT_TIMEOUT_S
+) -> AdminRoute[Response]:
     return AdminRoute("GET", ADMIN_PATH_PREFIX + path, response, timeout_s)
 
 
-def _post[_Response](
-    path: str, response: Callable[[], type[_Response]], timeout_s: float = DEFAULT_TIMEOUT_S
-) -> AdminRoute[_Response]:
+def _post[Response](
+    path: str, response: Callable[[], type[Response]], timeout_s: float = DEFAULT_TIMEOUT_S
+) -> AdminRoute[Response]:
     return AdminRoute("POST", ADMIN_PATH_PREFIX + path, response, timeout_s)
 
 
-def _delete[_Response](path: str, response: Callable[[], type[_Response]]) -> AdminRoute[_Response]:
+def _delete[Response](path: str, response: Callable[[], type[Response]]) -> AdminRoute[Response]:
     return AdminRoute("DELETE", ADMIN_PATH_PREFIX + path, response)
 
 
-def _erasure[_Response](
-    path: str, response: Callable[[], type[_Response]]
-) -> AdminRoute[_Response]:
+def _erasure[Response](path: str, response: Callable[[], type[Response]]) -> AdminRoute[Response]:
     return AdminRoute("POST", ADMIN_PATH_PREFIX + path, response, _ERASURE_TIMEOUT_S, True)
 
 

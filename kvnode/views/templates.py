@@ -7,11 +7,10 @@ printed as a range.
 
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import NamedTuple, TypedDict, TypeVar
+from typing import NamedTuple, TypedDict
 
 from kvnode.views.formatting import format_count, format_duration, format_list, format_time
 
-_Value = TypeVar("_Value")
 TextOrList = str | Sequence[str]
 IntOrList = int | Sequence[int]
 NumberOrList = float | Sequence[float]
@@ -130,7 +129,7 @@ class FindingType(NamedTuple):
     degrades_cluster: bool | None = None
 
 
-def as_list[_Value](value: _Value | Sequence[_Value]) -> list[_Value]:
+def as_list[Value](value: Value | Sequence[Value]) -> list[Value]:
     """Return a list unchanged, and wrap any other value in a list."""
     return value if isinstance(value, list) else [value]  # type: ignore[list-item]
 

@@ -24,7 +24,7 @@ Rules
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -51,7 +51,6 @@ Obstacle = Literal[
     "unwiped",  # A former disk may have the content.
     "backup",  # A named backup may have the content.
 ]
-_Target = TypeVar("_Target", bound=Target)
 
 #: From the worst to the best.
 _STATES_BY_RANK: Final = ("failed", "interrupted", "unreachable", "running", "partial", "confirmed")
@@ -311,7 +310,7 @@ def _best_result(target: Target, result: ErasureResult | None) -> ErasureResult 
     return max(target.result, result, key=_RESULTS_BY_RANK.index)
 
 
-def _with_applied_cutoff[_Target: Target](target: _Target, at_ms: int | None) -> _Target:
+def _with_applied_cutoff[T: Target](target: T, at_ms: int | None) -> T:
     """Give a target the cutoff that the cluster has applied, unless an earlier run has fixed one.
 
     A provisional cutoff in the future would make every replay erase later documents too. Any other
@@ -325,12 +324,12 @@ def _with_applied_cutoff[_Target: Target](target: _Target, at_ms: int | None) ->
     return target
 
 
-def _with_clock_cutoff[_Target: Target](run: Observations, target: _Target, at_ms: int) -> _Target:
+def _with_clock_cutoff[T: Target](run: Observations, target: T, at_ms: int) -> T:
     """Give a target a cutoff that the cluster has not applied."""
     return replace(target, created_until_ms=at_ms, is_cutoff_provisional=run.may_be_ahead)
 
 
-def _with_default_cutoff[_Target: Target](run: Observations, target: _Target) -> _Target:
+def _with_default_cutoff[T: Target](run: Observations, target: T) -> T:
     """Give a target the start of the run as its cutoff, if it has none (rule 2)."""
     return target if target.created_until_ms else _with_clock_cutoff(run, target, run.started_at_ms)
 

@@ -180,7 +180,7 @@ def _print_costs(samples: Samples) -> None:
         ("last / first at the start", at_start),
         ("last / first at the end", at_end),
     ):
-        table.add_row(name, *map(str, map(ratio, last, base)))
+        table.add_row(name, *map(str, map(ratio, last, base, strict=True)))
     Console().print(table)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from compression import zstd
 from contextlib import closing
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -32,7 +32,6 @@ _BACKUP: Final = "the backup"
 _STORED: Final = frozenset({"content", "key", "SHA-256", "fingerprint", "subject's hash"})
 _EXAMPLES_MAX: Final = 3
 _TAG_BYTES: Final = 16
-T = TypeVar("T")
 
 
 class _Trace(NamedTuple):

@@ -31,7 +31,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -72,7 +72,6 @@ _EXPECTED_CODES: Final = {
     "used": "deleted",
 }
 _COLUMNS: Final = ("logins", "failed", "across", "bad tickets", "wrong", "twice")
-T = TypeVar("T")
 
 
 class _Tickets:
@@ -156,7 +155,7 @@ class _Case:
         if made is not None:
             self._tickets.used[made.home].append(made)
 
-    async def _timed(self, request: Awaitable[T]) -> T:
+    async def _timed[T](self, request: Awaitable[T]) -> T:
         started_s, is_judged = time.monotonic(), self._is_judged
         result = await request
         if is_judged:

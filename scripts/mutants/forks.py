@@ -15,9 +15,7 @@ from itertools import islice
 from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkProcess
-from typing import Final, TypeVar
-
-Job = TypeVar("Job")
+from typing import Final
 
 _FORK_CONTEXT: Final = get_context("fork")
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from compression import zstd
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from cluster.audit import search as auditor
 from cluster.key_sources import find_node_keys
@@ -32,7 +32,6 @@ _HARMLESS: Final = {
     auditor.KEY_FILES_CUT,
     auditor.LOG_MISSING,
 }
-T = TypeVar("T", bound=Hashable)
 
 
 def traces_of(content: bytes, fingerprint: bytes = b"") -> dict[str, bytes]:

@@ -213,7 +213,7 @@ async def test_ticket_and_content_do_not_determine_the_stored_ciphertext(served)
         stored = served.store.records[ticket.address.document_id].create.content
         # GCM is a stream cipher, so the XOR with the ciphertext of a zero salt is the salt.
         unsalted = codec.encrypt(ticket, b"ann", bytes(SALT_BYTES))
-        salt = bytes(map(xor, stored[:SALT_BYTES], unsalted))
+        salt = bytes(map(xor, stored[:SALT_BYTES], unsalted, strict=False))
         assert codec.encrypt(ticket, b"ann", salt) == stored
         assert salt != ticket.random
         salts.add(salt)

@@ -101,7 +101,9 @@ class _Operator(Trouble):
         kind = self._chance.choice(self._strikes)
         chances = [Random(self._chance.random()) for _ in names]
         if self._line.admits(f"{kind} in a pass of {', '.join(names)}", self._cluster.now_s()):
-            await asyncio.gather(*map(partial(self._strike_pass, kind), names, chances))
+            await asyncio.gather(
+                *map(partial(self._strike_pass, kind), names, chances, strict=True)
+            )
         else:
             await asyncio.sleep(_NOTICED_S)
 

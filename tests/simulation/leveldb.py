@@ -116,7 +116,9 @@ class LevelDBDisk(SimDisk):
         return patch.object(Path, "open", open_file)
 
     def open_key_files(self):
-        return list(map(_MirroredFile, open_key_files(self.directory), self.key_files.copies))
+        return list(
+            map(_MirroredFile, open_key_files(self.directory), self.key_files.copies, strict=True)
+        )
 
     def key_files_changed(self):
         """Copy ``key_files`` to the real files, in place. An empty one is removed."""

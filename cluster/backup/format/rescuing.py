@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from compression import zstd
 from contextlib import suppress
 from io import SEEK_END, BytesIO
-from typing import IO, NamedTuple, TypeVar
+from typing import IO, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -37,8 +37,6 @@ from kvnode.replica.hashtree import digest_of
 from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.topology.ids import partition_of
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, BackupLine
-
-_T = TypeVar("_T")
 
 
 class Remains(NamedTuple):
@@ -198,7 +196,7 @@ class _Rescuer:
             return decrypt_chunks(read_at, size, self._storage.keys)
         return (read_at(offset, CHUNK_BYTES) or None for offset in range(0, size, CHUNK_BYTES))
 
-    def _try(self, read: Callable[[], _T]) -> _T | None:
+    def _try[T](self, read: Callable[[], T]) -> T | None:
         """Return the result of an access to a damaged file, or None after a skipped error."""
         try:
             return read()

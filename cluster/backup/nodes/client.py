@@ -13,7 +13,7 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -37,7 +37,6 @@ from kvnode.views.routes import Request
 #: The limit on concurrent requests, over all nodes.
 _CONCURRENT_REQUESTS_MAX: Final = 16
 _NO_ADDRESS_MESSAGE: Final = "its address is unknown"
-_Response = TypeVar("_Response")
 
 
 class NodeFailed(Exception):
@@ -121,9 +120,9 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             reason = f"{node} does not respond ({error})"
             return RestoreResult(failed=len(batch.lines), reason=reason)
 
-    async def query(
-        self, name: str, request: BackupRequest, response_type: type[_Response]
-    ) -> _Response:
+    async def query[Response](
+        self, name: str, request: BackupRequest, response_type: type[Response]
+    ) -> Response:
         """Query a node for digests or records. Raises NodeFailed."""
         body_bytes = await self.call(
             name, routes.BACKUP_QUERY(body=msgspec.msgpack.encode(request))
@@ -134,7 +133,7 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             self.errors_by_node[name] = str(error)
             raise NodeFailed(f"{name}: {error}") from error
 
-    async def call(self, name: str, request: Request[_Response]) -> _Response:
+    async def call[Response](self, name: str, request: Request[Response]) -> Response:
         """Send a request to a node. Raises NodeFailed."""
         try:
             return await self._send(name, request)
@@ -145,7 +144,7 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             self.errors_by_node[name] = str(error)
             raise NodeFailed(f"{name}: {error}") from error
 
-    async def _send(self, name: str, request: Request[_Response]) -> _Response:
+    async def _send[Response](self, name: str, request: Request[Response]) -> Response:
         if name not in self._nodes:
             raise NoResponse(_NO_ADDRESS_MESSAGE)
         send = partial(self._send_with_keep_alive, request)
@@ -156,7 +155,9 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             raise response
         return response
 
-    def _send_with_keep_alive(self, request: Request[_Response], node: NodeSettings) -> _Response:
+    def _send_with_keep_alive[Response](
+        self, request: Request[Response], node: NodeSettings
+    ) -> Response:
         """Send a request on an idle connection or a new one. Runs in a thread."""
         idle = self._idle_connections[node.id, request.route.timeout_s]
         try:

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from math import inf
-from typing import TypeVar
 
 from cluster.admin.api import NotFound
 from cluster.backup.nodes.client import BackupClient, NodeFailed, available_members
@@ -25,8 +24,6 @@ from kvnode.views.follower import (
     Reservation,
 )
 from kvnode.views.routes import Request
-
-_Response = TypeVar("_Response")
 
 
 class MarkedNodes:
@@ -167,18 +164,18 @@ class MarkedNodes:
             self._marks, lambda node: query(node, RootsRequest(), RootsResponse)
         )
 
-    async def _call(
-        self, nodes: Iterable[str], request: Callable[[str], Request[_Response]]
-    ) -> dict[str, _Response]:
+    async def _call[Response](
+        self, nodes: Iterable[str], request: Callable[[str], Request[Response]]
+    ) -> dict[str, Response]:
         responses = await self._try_each(nodes, lambda node: self.client.call(node, request(node)))
         if not responses:
             raise self._failure()
         return responses
 
-    async def _try_each(
-        self, nodes: Iterable[str], send: Callable[[str], Awaitable[_Response]]
-    ) -> dict[str, _Response]:
-        responses: dict[str, _Response] = {}
+    async def _try_each[Response](
+        self, nodes: Iterable[str], send: Callable[[str], Awaitable[Response]]
+    ) -> dict[str, Response]:
+        responses: dict[str, Response] = {}
 
         async def try_one(node: str) -> None:
             try:

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -51,8 +51,6 @@ from kvnode.topology.settings import ClusterSettings
 _END_OF_TIME_MS: Final = 2**62
 _RETENTION_KEY: Final = "lifecycle.tombstone_retention_s"
 
-_T = TypeVar("_T")
-
 
 class Probe(msgspec.Struct, frozen=True):
     """What a target has shown."""
@@ -71,7 +69,7 @@ def probe_target(target: str, var: ClusterDirectory, timeout_s: float | None) ->
     return found or Probe(problem=f"{target} does not respond")
 
 
-def _in_child[_T](read: Callable[[], _T], kind: type[_T], timeout_s: float | None) -> _T | None:
+def _in_child[T](read: Callable[[], T], kind: type[T], timeout_s: float | None) -> T | None:
     """Call a function in a child process. Returns None if that dies or takes too long."""
     reader, writer = os.pipe()
     if not (pid := os.fork()):

@@ -1,7 +1,7 @@
 """Requests and responses, and the interface between the server and its application."""
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -116,14 +116,15 @@ class HttpExchange(Protocol):
         """Return the client's wait for the response, which a take or a delete needs."""
 
 
-R = TypeVar("R", bound=Response)
 #: What the application returns for a request, from cheapest to most expensive: the bytes of the
 #: complete response, a function that passes the response to a callback, or a coroutine. The
 #: response is None if the client has disconnected.
-HandlerResult = bytes | Callable[[Callable[[R | None], None]], None] | Coroutine[Any, Any, R | None]
+type HandlerResult[R: Response] = (
+    bytes | Callable[[Callable[[R | None], None]], None] | Coroutine[Any, Any, R | None]
+)
 
 
-class Application(Protocol[R]):
+class Application[R: Response](Protocol):
     """The interface through which the server passes requests to its application."""
 
     #: The lower-case names of all header fields that the application reads.

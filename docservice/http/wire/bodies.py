@@ -25,7 +25,7 @@ from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import lru_cache, partial
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -55,7 +55,6 @@ from kvnode.model.subjects import SUBJECTS_PER_DOCUMENT_MAX
 from kvnode.store import SubjectErasure
 from kvnode.topology.ids import format_document_id
 
-T = TypeVar("T")
 _DocumentEncoder = Callable[[bytes, Create], bytes]
 
 #: The size limit of a create's body if ``documents.content_bytes_max`` has its default value.
@@ -544,7 +543,7 @@ class JsonBodyDecoder:
             raise rejection_with_advice("malformed-json", _DUPLICATE_FIELD_MESSAGE)
         return request
 
-    def decode_flat_object(self, decoder: msgspec.json.Decoder[T], body: bytes) -> T:
+    def decode_flat_object[T](self, decoder: msgspec.json.Decoder[T], body: bytes) -> T:
         """Decode an object without nested objects, whose omitted fields are UNSET.
 
         Raises RequestRefused.

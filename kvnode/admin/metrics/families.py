@@ -9,14 +9,12 @@ number of labels, and the overloads let mypy check it:
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 from prometheus_client import core
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-_Label = TypeVar("_Label", bound=str)
-_Value = TypeVar("_Value")
 _TwoLabels = tuple[str, str]
 _ThreeLabels = tuple[str, str, str]
 
@@ -42,8 +40,8 @@ class MetricCollector(Collector):
 @overload
 def gauge(name: str, help_text: str, value: float) -> Metric: ...
 @overload
-def gauge[_Label: str](
-    name: str, help_text: str, value: Mapping[_Label, float], *, by: str
+def gauge[Label: str](
+    name: str, help_text: str, value: Mapping[Label, float], *, by: str
 ) -> Metric: ...
 @overload
 def gauge(
@@ -64,8 +62,8 @@ def gauge(
 @overload
 def counter(name: str, help_text: str, value: float) -> Metric: ...
 @overload
-def counter[_Label: str](
-    name: str, help_text: str, value: Mapping[_Label, float], *, by: str
+def counter[Label: str](
+    name: str, help_text: str, value: Mapping[Label, float], *, by: str
 ) -> Metric: ...
 @overload
 def counter(
@@ -97,8 +95,8 @@ def summary(
     return family
 
 
-def histogram[_Label: str](
-    name: str, help_text: str, value: Mapping[_Label, HistogramBuckets], *, by: str
+def histogram[Label: str](
+    name: str, help_text: str, value: Mapping[Label, HistogramBuckets], *, by: str
 ) -> Metric:
     """Build a histogram with one label."""
     family = core.HistogramMetricFamily(name, help_text, labels=(by,))
@@ -107,9 +105,9 @@ def histogram[_Label: str](
     return family
 
 
-def _label_tuples_and_values[_Value](
-    values: Mapping[Any, _Value],
-) -> Iterator[tuple[tuple[str, ...], _Value]]:
+def _label_tuples_and_values[Value](
+    values: Mapping[Any, Value],
+) -> Iterator[tuple[tuple[str, ...], Value]]:
     return ((_as_tuple(labels), value) for labels, value in values.items())
 
 

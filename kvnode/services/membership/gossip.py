@@ -21,13 +21,15 @@ Rules
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
+import msgspec
+
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ClockProbeReply
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route
 from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
 from kvnode.rpc.request_types import Doubt, GossipRequest, News, Summary
 from kvnode.rpc.response_types import DONE, GossipResponse
-from kvnode.rpc.schema import Empty, Operation, Request, Response
+from kvnode.rpc.schema import Empty, Operation
 from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
 from kvnode.services.membership.neighbours import NeighbourMonitor, ignore_response
 from kvnode.services.membership.slow_peers import SlowPeers
@@ -226,7 +228,7 @@ class Gossip(ServiceBase):
             response = ClockProbeReply(state_hash, guard.wall_ms())
         connection.reply(request_id, response, 16)
 
-    def _request(
+    def _request[Request: msgspec.Struct, Response: msgspec.Struct | None](
         self,
         node: NodeId,
         op: Operation[Request, Response],
@@ -244,7 +246,7 @@ class Gossip(ServiceBase):
         )
         self._transport.request(node, op, deadline_s, request, size_bytes, on_response)
 
-    def _on_response(
+    def _on_response[Response: msgspec.Struct | None](
         self, peer: str, handle: Callable[[Response], None], outcome: Response | RpcFailure
     ) -> None:
         # If the peer has failed, its connection will close, which is handled separately.

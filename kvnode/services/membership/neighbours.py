@@ -27,13 +27,15 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+import msgspec
+
 from kvnode.errors import Unavailable
 from kvnode.rpc.connection import Handler, Responder, ResponseCallback, RpcFailure
 from kvnode.rpc.dispatch import route, route_with_sender
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Seen, Silent
 from kvnode.rpc.response_types import DONE
-from kvnode.rpc.schema import Empty, Operation, Request, Response
+from kvnode.rpc.schema import Empty, Operation
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import LayoutVersion, Rings
@@ -142,7 +144,7 @@ class NeighbourMonitor(ServiceBase):
                 self._subscribe_to_liveness(node)
         transport.set_monitored_peers((*self.local, *monitored))
 
-    def broadcast(
+    def broadcast[Request: msgspec.Struct, Response: msgspec.Struct | None](
         self,
         op: Operation[Request, Response],
         request: Request,

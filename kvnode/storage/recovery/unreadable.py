@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kvnode.errors import CannotStart, DatabaseUnreadable
 from kvnode.runtime.log import Log
@@ -12,10 +12,8 @@ from kvnode.storage.read_errors import BAD_SECTOR_AFTER_S, RECHECK_INTERVAL_S, i
 from kvnode.storage.recovery.mapped import has_io_error_on_read, is_only_file_unreadable
 from kvnode.storage.recovery.replacement import mark_corrupt
 
-_T = TypeVar("_T")
 
-
-async def open_when_readable[_T](open_engine: Callable[[frozenset[int]], _T], log: Log) -> _T:
+async def open_when_readable[T](open_engine: Callable[[frozenset[int]], T], log: Log) -> T:
     """Call ``open_engine`` until the disk reads the database. Raises CannotStart.
 
     Its argument has the pages of the key files that count as bad. A bad sector in one of LevelDB's

@@ -85,7 +85,9 @@ class _Results:
         for name, costs in self.costs.items():
             line: Line = {"CPU time": name}
             line |= {size: median(costs[size]) if costs[size] else "" for size in _SHARES}
-            yield line | {"all to a tenth": median(map(truediv, costs["all"], costs["a tenth"]))}
+            yield line | {
+                "all to a tenth": median(map(truediv, costs["all"], costs["a tenth"], strict=True))
+            }
 
 
 async def measure_history(directory: Path, tombstones: int | None) -> Table:

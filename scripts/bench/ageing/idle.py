@@ -66,7 +66,9 @@ async def measure_idle(
             "version": name,
             "CPU ms a second": median(cpu_ms[name]),
             "wake-ups a second": median(wake_ups[name]),
-            "CPU time of this tree to it": median(map(truediv, cpu_ms[THIS_TREE], cpu_ms[name])),
+            "CPU time of this tree to it": median(
+                map(truediv, cpu_ms[THIS_TREE], cpu_ms[name], strict=True)
+            ),
         }
         for name in versions
     ]

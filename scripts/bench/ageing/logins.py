@@ -178,7 +178,10 @@ def compare_with_model(
             )
     busy, idle = node_usage(workload, _NODES), node_usage(_workload(0), _NODES)
     predicted = Cost(1e6 * (busy.cores - idle.cores), busy.disk_write_bytes)
-    return [*rows, line("total", Used(*map(add, requests, deferred)), predicted)], coefficients
+    return [
+        *rows,
+        line("total", Used(*map(add, requests, deferred, strict=True)), predicted),
+    ], coefficients
 
 
 def _workload(logins_per_s: float) -> Workload:

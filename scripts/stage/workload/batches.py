@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
-from typing import Final, TypeVar
+from typing import Final
 
 from scripts.stage.workload import kinds
 from scripts.stage.workload.history import FAILED, Document, Effect, Operation, Quorum, Result
@@ -22,8 +22,6 @@ _CONCURRENCY: Final = 8
 PATIENCE_S: Final = 120.0
 _ATTEMPTS_MIN: Final = 5
 _RETRY_S: Final = 1.0
-T = TypeVar("T")
-U = TypeVar("U")
 
 
 async def fill(requests: Requests, total: int) -> None:

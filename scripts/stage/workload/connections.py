@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import aiohttp
 
@@ -23,7 +23,6 @@ _CLIENT_DEADLINE_S: Final = 10.0
 #: The timeout of a single attempt, which is longer than a node's own deadline.
 _TIMEOUT_S: Final = 15.0
 _CONNECT_TIMEOUT_S: Final = 2.0
-T = TypeVar("T")
 
 
 class NotSent(Exception):

@@ -382,7 +382,14 @@ def test_confirmation_outlasts_its_node_only_if_no_vote_can_have_followed(fake, 
     status, fake.states = fake.status, [*polls]
     fake.status = lambda erasure, states: replace(
         status(erasure, "running"),
-        nodes=[*map(node, ("a1", "a2"), states.split() if " " in states else ["unreachable"] * 2)],
+        nodes=[
+            *map(
+                node,
+                ("a1", "a2"),
+                states.split() if " " in states else ["unreachable"] * 2,
+                strict=True,
+            )
+        ],
     )
     assert fake.receipt("--subject", "anna")["complete"] == is_complete
 

@@ -13,8 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from msgspec import structs
-
 from scripts.hosts.deployment import Hosts, run_on_hosts, target_at
 from scripts.hosts.network import Network
 from scripts.stage.final import Files
@@ -48,14 +46,11 @@ def _run_under_load(net: Network, directory: Path) -> bool:
             hosts.deploy(host)
         hosts.wait_until_ready()
         hosts.issue_tokens()
-        target = structs.replace(
-            target_at(list(_INITIAL_NODES.values())), release=LAST_RELEASE.version
-        )
+        target = target_at(list(_INITIAL_NODES.values()))
         with running_load(target, hosts.launcher) as load:
             monitor = LoadMonitor({"clients": load})
             for name, action in _steps(hosts, net, upgraded):
                 monitor.run_step(name, action)
-            monitor.run_step("secrets are required", load.require_secrets)
             hosts.run_as_operator("stele --cluster prod status")
             # The final checks send thousands of requests. An empty host at the lost address rejects
             # their connections at once, so that they do not each wait for a timeout.

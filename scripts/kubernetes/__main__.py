@@ -26,10 +26,8 @@ from scripts.kubernetes import (
 )
 from scripts.kubernetes.release import Setup
 from scripts.stage.cluster import ClusterError
-from scripts.stage.releases import LAST_RELEASE, PEERS, RELEASES
 from scripts.stage.report import say
 
-_ROLLING_RELEASES: Final = [peer.commit for peer in PEERS]
 #: Each scenario, and the option without which it cannot run.
 _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "helm": (partial(lifecycle.lifecycle, gitops=False), ""),
@@ -77,9 +75,6 @@ def main(
     image: Annotated[str, typer.Option(help="Image to test, as Kubernetes pulls it.")] = "stele",
     later: Annotated[str, typer.Option(help="Second image for the rolling update.")] = "",
     previous: Annotated[str, typer.Option(help="The previous release's image.")] = "",
-    previous_commit: Annotated[
-        str, typer.Option(help=f"The previous release's commit: {', '.join(_ROLLING_RELEASES)}.")
-    ] = LAST_RELEASE.commit,
     address: Annotated[
         str, typer.Option(help="The address of a Kubernetes machine, for node ports.")
     ] = "127.0.0.1",
@@ -100,15 +95,12 @@ def main(
         raise typer.BadParameter(f"there is no scenario {unknown[0]}; see --help.")
     if unknown := [name for name in only or () if name not in disasters.DISASTERS]:
         raise typer.BadParameter(f"there is no disaster {unknown[0]}; see --help.")
-    if previous_commit not in _ROLLING_RELEASES:
-        raise typer.BadParameter(f"there is no rolling upgrade from {previous_commit}; see --help.")
     try:
         subprocess.run(["kubectl", "get", "--raw=/readyz"], check=True, capture_output=True)
     except (OSError, subprocess.SubprocessError) as error:
         typer.echo(f"kubernetes: cannot reach the cluster of KUBECONFIG: {error}", err=True)
         raise typer.Exit(2) from error
-    release = RELEASES[previous_commit]
-    setup = Setup(image, later, previous, release, address, s3, values, keep, only or ())
+    setup = Setup(image, later, previous, address, s3, values, keep, only or ())
     outcomes = {name: _outcome(name, setup) for name in names or _SCENARIOS}
     for name, outcome in outcomes.items():
         say(f"{name}: {outcome}")

@@ -7,8 +7,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from msgspec.structs import replace
-
 from scripts.kubernetes.release import NAME, TIMEOUT_S, TOKENS, Object, Release
 from scripts.stage import load
 from scripts.stage.expect import expect
@@ -106,15 +104,11 @@ def wrong_documents(release: Release, written: Sequence[Operation]) -> int:
 
 
 @contextmanager
-def inside(release: Release, oldest: tuple[int, int] | None = None) -> Iterator[Load]:
-    """Run the workload in a new pod.
-
-    Args:
-        oldest: The oldest version that nodes run meanwhile, if it is not that of the tested image.
-    """
+def inside(release: Release) -> Iterator[Load]:
+    """Run the workload in a new pod."""
     start_pod(release)
     target, launcher = _in_pod(release)
-    with running_load(replace(target, release=oldest or target.release), launcher) as running:
+    with running_load(target, launcher) as running:
         yield running
 
 

@@ -22,6 +22,7 @@ from scripts.kubernetes.release import (
 from scripts.stage.cluster import ClusterError
 from scripts.stage.expect import expect
 from scripts.stage.play import LoadMonitor
+from scripts.stage.releases import LAST_RELEASE
 from scripts.stage.report import say
 from scripts.stage.workload.history import documents_of
 
@@ -206,15 +207,14 @@ def faults(setup: Setup) -> bool:
 
 
 def _install_previous(release: Release, directory: Path) -> None:
-    previous = release.setup.previous_release
     # The chart has a symbolic link to the alert rules beside it.
-    archive = ["git", "archive", previous.commit, "deploy"]
+    archive = ["git", "archive", LAST_RELEASE.commit, "deploy"]
     packed = subprocess.run(archive, cwd=TREE, capture_output=True, check=True).stdout
     subprocess.run(["tar", "-x", "-C", directory], input=packed, check=True)
     current, release.chart = release.chart, directory / "deploy" / "helm"
     tokens = TOKENS | {"retired": {"allow": ["read"]}}
     values = {"image": {"name": release.setup.previous}, "tokens": tokens, "config": _VALID_CONFIG}
-    release.deploy(**values, nodes=4, backup={"size": "1Gi", "follow": previous.version >= (0, 7)})
+    release.deploy(**values, nodes=4, backup={"size": "1Gi", "follow": True})
     release.chart = current
 
 
@@ -239,7 +239,7 @@ def _cluster_formats(release: Release) -> tuple[int, int]:
 
 def _finalize(release: Release) -> None:
     before, newest = _cluster_formats(release)
-    previous = release.setup.previous_release.format
+    previous = LAST_RELEASE.format
     expect(before == previous, f"the format stays {previous} until the values change it")
     release.deploy(upgrade={"finalizeFormat": newest})
     expect(_cluster_formats(release)[0] == newest, "the upgrade is finalized")
@@ -263,7 +263,7 @@ def upgrade(setup: Setup, *, gitops: bool) -> bool:
         _install_previous(release, Path(directory))
         say("installed the previous chart and image")
         new, old = ({"name": name} for name in (setup.image, setup.previous))
-        with clients.inside(release, setup.previous_release.version) as load:
+        with clients.inside(release) as load:
             monitor = LoadMonitor({"inside": load})
             monitor.run_step("new chart, old image", partial(_upgrade_chart, release))
             monitor.run_step("backup, old image", partial(release.run_job, "backup"))
@@ -275,6 +275,5 @@ def upgrade(setup: Setup, *, gitops: bool) -> bool:
                 monitor.run_step("old chart and image", partial(_roll_back_chart, release))
             monitor.run_step("new chart and image", partial(release.deploy, image=new))
             monitor.run_step("finalize", partial(_finalize, release))
-            load.require_secrets()
             monitor.run_step("4 to 3 nodes", partial(_retire_and_shrink, release))
             return succeeded(monitor)

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from scripts.stage import releases
 from scripts.stage.cluster import ClusterError
 from scripts.stage.expect import expect
 from scripts.stage.report import print_raw
@@ -38,7 +37,6 @@ class Setup:
     image: str
     later: str
     previous: str
-    previous_release: releases.Release
     address: str
     s3: str
     values: Path | None

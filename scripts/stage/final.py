@@ -47,9 +47,8 @@ class Files(NamedTuple):
 def final_checks(load: Load, files: Files | None) -> Judgement:
     """Check a workload whose clients have stopped, on a cluster whose replicas have converged."""
     target, documents = load.target, documents_of(load.history)
-    obstacle = kinds.ERASE_BY_ID.needs.unmet_by(target)
-    if files is None or obstacle:
-        print_raw(f"NOT CHECKED ({obstacle or 'no access to the files'}): erasure from the disks")
+    if files is None:
+        print_raw("NOT CHECKED (no access to the files): erasure from the disks")
         return _check_history(load, documents, [])
     tenant, region = target.tenants[0], next(iter(target.http))
     spared = load.send_each(kinds.POST, [new_document(tenant, region, has_key=False) for _ in "12"])

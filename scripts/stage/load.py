@@ -100,10 +100,6 @@ class Load:
         self.target = target
         self.run(Retarget(target))
 
-    def require_secrets(self) -> None:
-        """Tell the running clients that the upgrade is finalized, so that secrets must work."""
-        self.retarget(msgspec.structs.replace(self.target, is_finalized=True))
-
     def fill(self, count: int) -> list[Document]:
         """Create documents in bulk while the clients are stopped. Raises ClusterError."""
         return _require_success(self.run(Fill(count)), count)

@@ -81,13 +81,6 @@ class MixedCluster(LocalCluster):
         for node in nodes:
             self._processes.pop(node).wait(TIMEOUT_S)
 
-    def document_service_command(self) -> list[str]:
-        """Return the command line of a separate document service of this tree."""
-        ports = ("--port", str(self.port_base + 110), "--ops-port", str(self.port_base + 2110))
-        files = ("--cluster-file", str(self._cluster_file_of("a1")))
-        secret = ("--secret-file", str(self.var.secret_file))
-        return processes.python_command("docservice", *files, *secret, *ports)
-
     def roll(self, release: Environment, *nodes: str) -> None:
         """Restart nodes one at a time with a release."""
         for node in nodes:
@@ -104,6 +97,14 @@ class MixedCluster(LocalCluster):
         self.spawn(node, release)
         self.wait_settled(TIMEOUT_S)
 
+    def wait_format(self, number: int) -> None:
+        """Wait until every node has this cluster format."""
+
+        def formats() -> set[int | None]:
+            return {node["format"] for node in self.view(self.nodes[0], "upgrade")["nodes"]}
+
+        wait_until(lambda: formats() == {number}, TIMEOUT_S)
+
     def close(self) -> None:
         super().close()
         for process in self._processes.values():
@@ -117,12 +118,6 @@ class MixedCluster(LocalCluster):
         file = self._cluster_file_of(node)
         self._run_with(release, processes.storage_tool_command_line(self.var, [node], file))
         return lost
-
-    def migrate_disk(self, node: str, *, exit_code: int) -> str:
-        """Migrate one node's database with this tree, and return the command's messages."""
-        file = self._cluster_file_of(node)
-        command = processes.storage_tool_command_line(self.var, [node], file, "--migrate")
-        return self._run(command, exit_code).stderr
 
     def _cluster_file_of(self, node: str) -> Path:
         node_file = self.credentials / f"{node}{CREDENTIALS_FILE_SUFFIX}"

@@ -22,27 +22,24 @@ class Release(NamedTuple):
     #: The format of the clusters that this release creates.
     format: int
     has_backups: bool = True
-    #: Whether its nodes accept this tree's handshake without TLS, and so can be told apart from
-    #: nodes that are down.
-    accepts_handshake: bool = True
 
 
-LAST_RELEASE: Final = Release("4734d9cc", (0, 8), format=8)
-#: The oldest release whose nodes share a cluster with this tree's. Older clusters go through it.
-OLDEST_PEER: Final = Release("7647c1ab", (0, 6), format=8)
-#: The releases from which a rolling upgrade leads to this tree.
-PEERS: Final = (LAST_RELEASE, Release("89b40ba6", (0, 7), format=8), OLDEST_PEER)
+#: The only release from which a rolling upgrade leads to this tree.
+LAST_RELEASE: Final = Release("366ce2a9", (0, 9), format=8)
 #: The releases whose data this tree opens, by commit.
 RELEASES: Final = {
     release.commit: release
     for release in (
-        *PEERS,
+        LAST_RELEASE,
+        Release("4734d9cc", (0, 8), format=8),
+        Release("89b40ba6", (0, 7), format=8),
+        Release("7647c1ab", (0, 6), format=8),
         Release("9f7d4212", (0, 5), format=7),
         Release("f115b4ac", (0, 4), format=6),
         Release("398e5d28", (0, 3), format=6),
         Release("823ab657", (0, 2), format=5),
         Release("8609ff15", (0, 1), format=4),
-        Release("95abbc4", (0, 1), format=4, has_backups=False, accepts_handshake=False),
+        Release("95abbc4", (0, 1), format=4, has_backups=False),
     )
 }
 

@@ -10,7 +10,7 @@ import typer
 
 from scripts.command import run
 from scripts.stage.cluster import ClusterError
-from scripts.stage.releases import OLDEST_PEER, PEERS, RELEASES
+from scripts.stage.releases import LAST_RELEASE, RELEASES
 from scripts.stage.report import say
 from scripts.upgrade.large import check_large_upgrade
 from scripts.upgrade.rolling import check_rolling_upgrade
@@ -28,17 +28,17 @@ _RELEASE_0_5: Final = RELEASES["9f7d4212"]
 _FOUNDERS: Final = {"sealing": _RELEASE_0_4, "wrapping": _RELEASE_0_5}
 #: The other checks. A commit names the release that runs the cluster before the upgrade.
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
-    **{peer.commit: partial(check_rolling_upgrade, peer, ()) for peer in PEERS},
-    # The oldest peer runs these three clusters, but earlier releases have created them.
-    "format6": partial(check_rolling_upgrade, OLDEST_PEER, (_RELEASE_0_4,)),
+    LAST_RELEASE.commit: partial(check_rolling_upgrade, ()),
+    # The last release runs these three clusters, but earlier releases have created them.
+    "format6": partial(check_rolling_upgrade, (_RELEASE_0_4,)),
     "twelve": partial(check_large_upgrade, _RELEASE_0_3),
-    "finalized": partial(check_rolling_upgrade, OLDEST_PEER, (_RELEASE_0_2, _RELEASE_0_3)),
+    "finalized": partial(check_rolling_upgrade, (_RELEASE_0_2, _RELEASE_0_3, LAST_RELEASE)),
     # The remaining releases cannot share a cluster with this tree.
     "unfinalized": partial(check_migration, _RELEASE_0_2, _RELEASE_0_3),
     **{
         commit: partial(check_migration, release, release)
         for commit, release in RELEASES.items()
-        if release not in PEERS
+        if release != LAST_RELEASE
     },
 }
 _NAMES: Final = (*_CHECKS, *_FOUNDERS)

@@ -5,7 +5,7 @@ owners, and forward requests to each other.
 
 With half of the nodes upgraded, every kind of request must succeed through the new nodes, through
 the old ones, and through all. The rest are upgraded, one gets an empty disk, and it is rolled back.
-Every node must report the same owners after each step. No release may start on a database whose
+Every node must report the same owners after each step. No node may start on a database whose
 ``initial_placement`` differs from the file's.
 """
 
@@ -27,7 +27,7 @@ from scripts.stage.final import Files
 from scripts.stage.load import Load, running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import OLDEST_PEER, Environment, Release, install_release
+from scripts.stage.releases import LAST_RELEASE, Release, install_release
 from scripts.stage.report import say
 from scripts.stage.workload.process import Poll
 from scripts.stage.workload.target import Target
@@ -46,16 +46,15 @@ _CONFIG: Final = (
 
 def check_large_upgrade(founder: Release, directory: Path, builds: Path, _regions: int) -> bool:
     """Return True if no retryable request and no check failed. The cluster has one region."""
-    first, old = install_release(founder, builds), install_release(OLDEST_PEER, builds)
+    first, old = install_release(founder, builds), install_release(LAST_RELEASE, builds)
     with closing(MixedCluster(directory, nodes=_NODES, regions=1, config=_CONFIG)) as cluster:
         cluster.create(first, secure=False)
         owners = cluster.view("a1", "ring")["owners"]
         cluster.restart_all(old)
+        cluster.stele_of(old, "upgrade", "finalize")
         # Each half has two nodes of every zone.
         upgraded, others = cluster.nodes[: _NODES // 2], cluster.nodes[_NODES // 2 :]
-        target = replace(
-            cluster.target(), release=founder.version, consistency="quorum", pause_s=_LONG_PAUSE_S
-        )
+        target = replace(cluster.target(), consistency="quorum", pause_s=_LONG_PAUSE_S)
         with running_load(target) as load:
             send_to = partial(_send_every_kind, cluster, load, target)
             steps: dict[str, Callable[[], object]] = {
@@ -77,7 +76,7 @@ def check_large_upgrade(founder: Release, directory: Path, builds: Path, _region
             directories = [*map(cluster.var.node_directory, cluster.nodes)]
             files = Files(lambda: directories, _ERASURE_DEADLINE_S)
             passed = monitor.end(partial(cluster.wait_converged, TIMEOUT_S), files)
-        _check_placement_cannot_change(cluster, first)
+        _check_placement_cannot_change(cluster)
         return passed and not monitor.failures
 
 
@@ -99,24 +98,13 @@ def _send_every_kind(
     load.retarget(target)
 
 
-def _check_placement_cannot_change(cluster: MixedCluster, old: Environment) -> None:
-    """Start a node with files and databases whose placements differ. It must exit each time."""
-    node, file = cluster.nodes[-1], cluster.var.cluster_file
+def _check_placement_cannot_change(cluster: MixedCluster) -> None:
+    """Start a node with a file whose placement differs from its database's. It must exit."""
+    node = cluster.nodes[-1]
     cluster.stop(node)
-
-    def expect_rejected(release: Environment, reason: str) -> None:
-        logged = cluster.var.log_file(node).stat().st_size
-        code = cluster.spawn(node, release).wait(TIMEOUT_S)
-        output = cluster.var.log_file(node).read_bytes()[logged:].decode()
-        expect(code and reason in output, f"{node} exits with {reason!r}, not {code} {output!r}")
-
-    scattered = file.read_text("utf-8")
     grouped = render_cluster_file(replace(cluster.var.settings(), initial_placement="grouped"))
-    file.write_text(grouped, "utf-8")
-    expect_rejected(_NEW, "remove that key")
-    # From here on, the node is like one of a cluster that this tree has created.
-    cluster.replace_disk(node, _NEW)
-    expect_rejected(old, "unknown key initial_placement")
-    file.write_text(scattered, "utf-8")
-    expect_rejected(old, "grouped placement, needs release")
-    say("neither release starts on a database with another placement")
+    cluster.var.cluster_file.write_text(grouped, "utf-8")
+    code = cluster.spawn(node, _NEW).wait(TIMEOUT_S)
+    message = str(cluster.log(node)[-1])
+    expect(code and "remove that key" in message, f"{node} names the remedy, not {code} {message}")
+    say("a node does not start on a database with another placement")

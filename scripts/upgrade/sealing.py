@@ -1,13 +1,12 @@
-"""Upgrades a large cluster under load, and kills its nodes while they convert their files.
+"""Opens a large cluster of an older release, and kills its nodes while they convert their files.
 
 Nodes of format 6 seal their rows. Those of format 7 wrap their key files, and rotate their keys.
 
 Most documents are *cold*: the old release stores them, and the workload never touches them. Each
 belongs to a person, and people are looked up and erased at every step.
 
-Each node is upgraded, rolled back and upgraded again. One is killed as it starts to wrap its key
-files, and each twice during a rotation. With the node keys, every live document must then open, and
-no erased one; without them, nothing.
+Each node is killed as it starts to wrap its key files, and twice during a rotation. With the node
+keys, every live document must then open, and no erased one; without them, nothing.
 """
 
 import json
@@ -37,7 +36,7 @@ from scripts.stage.expect import expect
 from scripts.stage.load import running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import OLDEST_PEER, Release, install_release
+from scripts.stage.releases import Release, install_release
 from scripts.stage.report import say
 from scripts.stage.workload.history import MARK_BYTES, MARK_PATTERN
 from scripts.upgrade import wrapping
@@ -128,7 +127,7 @@ def check_sealing(
     founder: Release, document_count: int, directory: Path, builds: Path, _regions: int
 ) -> bool:
     """Return True if no retryable request and no check failed. The cluster has one region."""
-    first, old = install_release(founder, builds), install_release(OLDEST_PEER, builds)
+    first = install_release(founder, builds)
     people = _People(document_count)
     timeout_s = TIMEOUT_S + document_count / _DOCUMENTS_PER_S_MIN
     old_backup, new_backup = directory / "old-backup", directory / "new-backup"
@@ -137,28 +136,19 @@ def check_sealing(
         people.store(cluster)
         cluster.show_with(first, "backup", str(old_backup))
         erase = partial(people.erase_next, cluster)
-        conversion: dict[str, Callable[[], object]]
-        cluster.restart_all(old)
+        steps: dict[str, Callable[[], object]]
+        cluster.stop(*cluster.nodes)
         if founder.format < SEALING_FORMAT:
             expect(all(_has_plaintext(cluster, n) for n in cluster.nodes), "plaintext is found")
-            conversion = {
-                "sealing and kills": partial(_finalize_and_kill, cluster, people, timeout_s),
+            cluster.start_all(_NEW)
+            steps = {
+                "sealing and kills": partial(_kill_while_sealing, cluster, people, timeout_s),
                 "the last rewrite": partial(_wait_for_rewrite, cluster, people, timeout_s),
             }
         else:
-            conversion = {
-                "wrapping and kills": partial(wrapping.finalize_and_kill, cluster, first, erase),
-                "rotations and kills": partial(wrapping.rotate_and_kill, cluster, erase),
-            }
-        steps: dict[str, Callable[[], object]] = {
-            "upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
-            "rollback": partial(cluster.roll, old, *cluster.nodes),
-            "second upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
-            **conversion,
-        }
-        target = replace(
-            cluster.target(), release=founder.version, consistency="quorum", pause_s=_PAUSE_S
-        )
+            wrapping.start_and_kill(cluster)
+            steps = {"rotations and kills": partial(wrapping.rotate_and_kill, cluster, erase)}
+        target = replace(cluster.target(), consistency="quorum", pause_s=_PAUSE_S)
         with running_load(target) as load:
             monitor = LoadMonitor({"clients": load})
             for name, action in steps.items():
@@ -178,7 +168,7 @@ def check_sealing(
     return passed and not monitor.failures
 
 
-def _finalize_and_kill(cluster: MixedCluster, people: _People, timeout_s: float) -> None:
+def _kill_while_sealing(cluster: MixedCluster, people: _People, timeout_s: float) -> None:
     def has_sealed(node: str) -> bool:
         return bool(cluster.events(node, "sealing.completed"))
 
@@ -189,7 +179,6 @@ def _finalize_and_kill(cluster: MixedCluster, people: _People, timeout_s: float)
         cluster.wait_settled(TIMEOUT_S)
         people.erase_next(cluster)
 
-    cluster.stele("upgrade", "finalize")
     for node in islice(cycle(cluster.nodes), _KILLS_MAX):
         if not has_sealed(node):
             kill(node, "while it sealed its rows")

@@ -1,12 +1,14 @@
 """Crashes a cluster of an older release in the middle of its work, and opens it with ``make up``.
 
-First, new processes are started in the running cluster. They must be rejected, and change nothing.
-The cluster is then killed with hints, queued writes and blocked keys. Afterwards every node must
-have every document and delete, the keys must be free, and the old release's backup must restore.
+First, a rolling restart and a node of this tree must be rejected, and leave the running nodes as
+they are. The cluster is then killed with hints, queued writes and blocked keys. Afterwards every
+node must have every document and delete, the keys must be free, and the old backup must restore.
 
 The workload's checker describes this tree's behaviour, so this check sends its own requests.
 """
 
+import os
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterable, Sequence
@@ -16,18 +18,24 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvnode.rpc.handshake import OLDEST_PEER_RELEASE
+from kvnode.storage.database import open_database
+from kvnode.storage.identity import decode_identity
+from kvnode.storage.keys import IDENTITY_KEY
+from kvnode.storage.recovery.replacement import truncate_torn_writes
 from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from scripts.package import ROOT
-from scripts.stage.cluster import Answer, LocalCluster, call
+from scripts.stage.cluster import Answer, LocalCluster, call, wait_until
 from scripts.stage.expect import expect
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.releases import Environment, Release, install_release
-from scripts.stage.report import print_raw, say
-from scripts.upgrade.refusal import check_isolation, check_refusals
+from scripts.stage.report import say
 
 #: Periodic repair is too rare to deliver the writes that a migration might have lost.
 _CONFIG: Final = "[storage]\nballast_bytes = 0\n[antientropy]\ninterval_s = 3600\n"
 _DOCUMENTS: Final = 40
+#: From this format on, no election leaves a key blocked.
+_UNBLOCKED_FORMAT: Final = 6
 _CONTESTED_KEYS: Final = [f"contested-{number}" for number in range(8)]
 
 
@@ -53,14 +61,11 @@ def check_migration(
             cluster.wait_replicated(TIMEOUT_S)
             cluster.stele_of(old, "backup", str(backup))
         _expect_restart_rejected(cluster)
-        if founder.format < OLDEST_SERVED_FORMAT:
-            check_refusals(cluster, old, is_reachable=release.accepts_handshake)
-            blocked = _block_keys(cluster, old)
-        else:
-            check_isolation(cluster, old)
-            blocked = []
+        blocked = _block_keys(cluster, old) if founder.format < _UNBLOCKED_FORMAT else []
+        _expect_node_rejected(cluster)
         documents, hints = _crash_with_undelivered_writes(cluster, backed_up)
-        _make_up(cluster, max(founder.format, OLDEST_SERVED_FORMAT))
+        _expect_format_kept(cluster, founder.format)
+        _make_up(cluster)
         _expect_delivered(cluster, hints)
         _expect_documents(cluster, cluster.regions["a"], documents)
         if blocked:
@@ -105,8 +110,26 @@ def _write(cluster: LocalCluster, quorum: str, name: str) -> list[_Document]:
 def _expect_restart_rejected(cluster: MixedCluster) -> None:
     before = cluster.running()
     message = cluster.stele("restart", "--all", exit_code=1).stderr
-    expect("upgrade finalize" in message, f"a rolling restart names the remedy, not {message!r}")
+    expect(OLDEST_PEER_RELEASE in message, f"a rolling restart names the remedy, not {message!r}")
     expect(cluster.running() == before, "a rejected restart stops no node")
+
+
+def _expect_node_rejected(cluster: MixedCluster) -> None:
+    """Start a3 with this tree among its older peers. It must log the remedy."""
+    cluster.stop("a3")
+    cluster.spawn("a3", os.environ)
+    wait_until(lambda: OLDEST_PEER_RELEASE in str(cluster.events("a3", "peer.refused")), TIMEOUT_S)
+    say("a node of this tree rejected its peers, and logged the remedy")
+
+
+def _expect_format_kept(cluster: MixedCluster, number: int) -> None:
+    """Check that the rejected node has not passed its format on. The nodes must have stopped."""
+    for node in ("a1", "a2"):
+        copy = shutil.copytree(cluster.var.node_directory(node), cluster.directory / f"{node}-copy")
+        truncate_torn_writes(copy, synced=True)
+        with closing(open_database(copy)) as database:
+            found = decode_identity(database.get(IDENTITY_KEY)).format_version
+        expect(found == number, f"{node} still has format {number}, not {found}")
 
 
 def _block_keys(cluster: MixedCluster, old: Environment) -> list[str]:
@@ -152,14 +175,12 @@ def _crash_with_undelivered_writes(
     return documents, hints
 
 
-def _make_up(cluster: LocalCluster, expected_format: int) -> None:
+def _make_up(cluster: MixedCluster) -> None:
     command = ["make", "--no-print-directory", "up", f"VAR={cluster.var.root}"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     expect(done.returncode == 0, f"`make up` succeeds, not {done.stdout}{done.stderr}")
-    print_raw(next((line for line in done.stdout.splitlines() if "Migrated" in line), ""))
     cluster.wait_settled(TIMEOUT_S)
-    formats = {node["format"] for node in cluster.view("a1", "upgrade")["nodes"]}
-    expect(formats == {expected_format}, f"all nodes have format {expected_format}, not {formats}")
+    cluster.wait_format(OLDEST_SERVED_FORMAT)
 
 
 def _expect_delivered(cluster: LocalCluster, hints: int) -> None:

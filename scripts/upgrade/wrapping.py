@@ -16,9 +16,7 @@ from kvnode.storage.sealing.pages import PAGE_BYTES, decode_trailer
 from scripts.stage.cluster import LocalCluster, wait_until
 from scripts.stage.expect import expect
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
-from scripts.stage.releases import Environment
 from scripts.stage.report import say
-from scripts.upgrade.refusal import check_wrapped_directory_is_rejected
 
 _NEW: Final = os.environ
 #: A pass over a small database takes a few milliseconds.
@@ -27,34 +25,14 @@ _NODE_KEY_BYTES: Final = 32
 _UNWRAPPED: Final = name_of(NOT_WRAPPED.id)
 
 
-def finalize_and_kill(cluster: MixedCluster, old: Environment, erase: Callable[[], None]) -> None:
-    """Finalize the upgrade, and start release 0.5 on nodes in each state of wrapping.
-
-    Args:
-        erase: Erases some documents, and checks others.
-    """
+def start_and_kill(cluster: MixedCluster) -> None:
+    """Start the stopped nodes of release 0.5 with this tree, and interrupt each one's wrapping."""
     for node in cluster.nodes:
         expect({*_keys_of_pages(cluster, node)} == {_UNWRAPPED}, f"{node} has wrapped no page yet")
-    first, second, third = cluster.nodes
-
-    def restart(node: str) -> None:
-        check_wrapped_directory_is_rejected(cluster, node, old)
-        cluster.spawn(node, _NEW)
-        cluster.wait_settled(TIMEOUT_S)
-        _wait_until_wrapped(cluster, node)
-
-    # The command fails if it misses the node's confirmation, so it is repeated.
-    _kill_in_pass(cluster, first, partial(cluster.stele, "upgrade", "finalize", exit_code=None))
-    restart(first)
-    cluster.stele("upgrade", "finalize")
+        _kill_in_pass(cluster, node, partial(cluster.spawn, node, _NEW))
+    cluster.start_all(_NEW)
     for node in cluster.nodes:
         _wait_until_wrapped(cluster, node)
-    erase()
-    cluster.kill(second)
-    say(f"killed {second} after an erasure")
-    restart(second)
-    cluster.stop(third)
-    restart(third)
 
 
 def rotate_and_kill(cluster: MixedCluster, erase: Callable[[], None]) -> None:

@@ -363,13 +363,10 @@ def test_kind_that_should_have_run_and_never_succeeded_is_a_violation():
 
 
 def test_report_names_the_kinds_that_a_target_cannot_serve(capsys):
-    print_kinds([], msgspec.structs.replace(TARGET, release=(0, 1)))
-    assert "NOT RUN (needs release 0.2): PUT /objects; " in capsys.readouterr().out
     print_kinds([], TARGET)
     report = capsys.readouterr().out
     assert "NOT RUN (no Redis port): Redis SET; " in report
     assert "NOT RUN (needs the tokens of 2 tenants): from another tenant" in report
-    assert "needs release" not in report
 
 
 @pytest.mark.parametrize(

@@ -3,23 +3,17 @@
 import ast
 import asyncio
 import sys
-from contextlib import aclosing
-from functools import partial
 from pathlib import Path
 
 import pytest
 import stele.testing
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
 
-from docservice.http.wire.problems import MEDIA_TYPE
 from scripts.stage import workload
 from scripts.stage.load import check_ledger, write_ledger
 from scripts.stage.play import Tally
 from scripts.stage.workload import kinds
 from scripts.stage.workload.connections import Connections, NoResponse
 from scripts.stage.workload.history import Result, documents_of
-from scripts.stage.workload.requests import Requests, new_secret
 from scripts.stage.workload.target import Target
 from tests.scripts.histories import create, history, read, take
 
@@ -67,26 +61,6 @@ async def test_put_is_not_repeated_when_its_connection_breaks():
         finally:
             await connections.close()
     assert len(received) == 2
-
-
-@pytest.mark.parametrize(
-    ("status", "code"), [(404, "no-such-page"), (409, "upgrade-not-finalized")]
-)
-async def test_secret_may_be_unsupported_only_until_an_upgrade_is_finalized(status, code):
-    async def reject(_):
-        return web.json_response({"code": code}, status=status, content_type=MEDIA_TYPE)
-
-    async with RawTestServer(reject) as server:
-        target = partial(Target, http={"a": [f"http://127.0.0.1:{server.port}"]})
-        for fields, expected in (
-            ({"release": (0, 5)}, Result.NOT_APPLIED),
-            ({"release": (0, 5), "is_finalized": True}, Result.UNEXPECTED),
-            ({}, Result.UNEXPECTED),
-        ):
-            async with aclosing(Requests(target(**fields))) as requests:
-                calls = [kinds.Call(new_secret("", "a"))]
-                (sent,) = await requests.send(kinds.CREATE_SECRET, calls, "a")
-            assert sent.result is expected
 
 
 def test_only_failures_of_retried_requests_count_and_stale_reads_are_none():

@@ -116,7 +116,7 @@ async def probe(requests: Requests, documents: Sequence[Document]) -> None:
 
     Deleted documents are taken too, which would reveal a late second winner.
     """
-    regions, can_take = list(requests.target.http), requests.supports(kinds.TAKE_BY_ID)
+    regions = list(requests.target.http)
     rejections = Counter[tuple[str, str]]()
 
     async def send(kind: Kind, call: Call) -> Result:
@@ -124,7 +124,7 @@ async def probe(requests: Requests, documents: Sequence[Document]) -> None:
 
     async def is_done(document: Document) -> bool:
         take = kinds.TAKE_BY_KEY if document.has_key else kinds.TAKE_BY_ID
-        result = await send(take if can_take else kinds.GET_BY_KEY, Call(document))
+        result = await send(take, Call(document))
         if result is Result.NOT_FOUND and document.has_key:
             result = await send(kinds.POST_WITH_KEY, Call(document, _new_content()))
         elif result not in FAILED and document.has_key and requests.target.reuses_deleted_keys:

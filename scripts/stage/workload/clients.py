@@ -195,17 +195,13 @@ class Clients:
             await self._send(secret, Effect.READ)
 
     async def _create_secret(self, tenant: str, region: str, *subjects: str) -> list[Document]:
-        """Return a list with a new secret, which is empty if that cannot be used.
-
-        During an upgrade, the create is sent too, and must be rejected.
-        """
+        """Return a list with a new secret, which is empty if its create has failed."""
         requests, document = self._requests, new_secret(tenant, region)
-        is_supported = requests.supports(kinds.CREATE_SECRET)
-        kind = self._choose_kind(document, Effect.CREATE) if is_supported else kinds.CREATE_SECRET
+        kind = self._choose_kind(document, Effect.CREATE)
         ttl_s = random.choice((_SHORT_TTL_S, *[min(_SECRET_TTL_S, self._target.retention_s)] * 2))
         content = Content(self._new_content().data, ttl_s=int(ttl_s), subjects=subjects)
         (create,) = await requests.send(kind, [Call(document, content)], region)
-        if not is_supported or create.result is not Result.OK:
+        if create.result is not Result.OK:
             return []
         self._recent_secrets.append(document)
         return [document]
@@ -217,15 +213,12 @@ class Clients:
         """
         requests, tenants = self._requests, self._target.tenants
         tenant, *others = random.sample(tenants, len(tenants))
-        if not requests.supports(kinds.SUBJECTS):
-            await asyncio.sleep(_DOCUMENTS_PER_PERSON * self._target.pause_s)
-            return
         person, friend = (f"user:{random.getrandbits(64):016x}" for _ in range(2))
         documents = [
             await self._create_with_subjects(tenant, person, *[friend] * (number % 2))
             for number in range(random.randint(1, _DOCUMENTS_PER_PERSON))
         ]
-        if requests.supports(kinds.CREATE_SECRET) and random.random() < 0.5:
+        if random.random() < 0.5:
             documents += await self._create_secret(tenant, random.choice(self._regions), person)
         for other in others[:1]:
             await self._create_with_subjects(other, person)
@@ -241,7 +234,7 @@ class Clients:
     async def _create_with_subjects(self, tenant: str, *subjects: str) -> Document:
         """Create a document in any region, and let the other rounds revisit it."""
         kind = random.choice([kind for kind in self._kinds if kind.can_send_subjects])
-        if self._target.release is None and random.random() < 0.3:
+        if random.random() < 0.3:
             kind = kinds.CLIENT_CREATE
         document = new_document(tenant, random.choice(self._regions), has_key=kind.by_key)
         content = msgspec.structs.replace(self._new_content(), subjects=subjects)

@@ -24,7 +24,7 @@ from scripts.stage.workload.connections import (
     Response,
 )
 from scripts.stage.workload.history import Document, Effect, Quorum, Result, Secret
-from scripts.stage.workload.target import SECRETS_RELEASE, Needs, Target
+from scripts.stage.workload.target import Needs, Target
 
 MEDIA_TYPES: Final = ("image/png", "application/x-stage")
 _JSON: Final = {"Content-Type": "application/json"}
@@ -76,8 +76,6 @@ class Reply(NamedTuple):
     detail: str = ""
     status: str = ""
     secret: Secret | None = None
-    #: Whether the node or the cluster's format is too old for the request.
-    is_unsupported: bool = False
 
 
 #: Sends one request, and returns a reply for each call. May raise NotSent or NoResponse.
@@ -113,7 +111,7 @@ class Kind(msgspec.Struct, frozen=True):
 
     @property
     def can_send_subjects(self) -> bool:
-        """Whether it creates a document over plain HTTP. The client may be an older release."""
+        """Whether it creates a document over plain HTTP."""
         is_other = self.needs.redis or self.needs.secrets or self.is_retried
         return self.effect is Effect.CREATE and not is_other
 
@@ -336,8 +334,7 @@ async def _create_secret(connections: Connections, call: Call) -> Reply:
     body = json.dumps(_json_fields(call.content) | {"purpose": _PURPOSE}).encode()
     response = await connections.http("POST", "/secrets", body, _JSON)
     if response.status != 201:
-        is_unsupported = response.status == 404 or b'"upgrade-not-finalized"' in response.body
-        return _http_reply(response)._replace(is_unsupported=is_unsupported)
+        return _http_reply(response)
     made = json.loads(response.body)
     return Reply(Result.OK, region=made["home"], secret=Secret(made["ticket"], made["handle"]))
 
@@ -380,16 +377,13 @@ _CREATE, _READ, _DELETE, _ERASE, _TAKE = Effect
 _WEAK, _REGION, _EVERY_REGION = Quorum
 _QUORUM: Final = "consistency=quorum&sloppy=false"
 _EACH_QUORUM: Final = "consistency=each_quorum&sloppy=false"
-_RELEASE_0_2: Final = Needs(release=(0, 2))
-_REDIS: Final = Needs(release=(0, 2), redis=True)
-_SUBJECTS: Final = Needs(release=(0, 3), subjects=True)
+_REDIS: Final = Needs(redis=True)
+_SUBJECTS: Final = Needs(subjects=True)
 _keyed = partial(Kind, by_key=True)
 _retried = partial(Kind, is_retried=True)
 _put = partial(Kind, by_key=True, is_put=True)
 # Every request about a secret reaches a majority in its home, whichever region serves it.
 _secret = partial(Kind, quorum=_EVERY_REGION, needs=Needs(secrets=True))
-# The workload of an upgrade may use the older release's client.
-_client_secret = partial(_secret, needs=Needs(release=SECRETS_RELEASE, secrets=True))
 _CREATE_ONLY_PUT: Final = _single(_put_object, {"If-None-Match": "*"})
 
 
@@ -410,7 +404,7 @@ POST: Final = Kind("POST, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _
 POST_WITH_KEY: Final = _keyed(
     "POST with key, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _EVERY_REGION
 )
-PUT: Final = _put("PUT /objects", _CREATE, _single(_put_object, {}), _WEAK, _RELEASE_0_2)
+PUT: Final = _put("PUT /objects", _CREATE, _single(_put_object, {}), _WEAK)
 SET_NX: Final = _put(
     "Redis SET NX", _CREATE, _single(_redis, "SET", nx=True), _EVERY_REGION, _REDIS,
     is_exclusive=True,
@@ -422,13 +416,11 @@ GET_BY_KEY: Final = _keyed(
 )  # fmt: skip
 ERASE_BY_ID: Final = Kind(
     "erase by id, quorum", _ERASE, _http(f"DELETE /documents/{{id}}?erase=true&{_QUORUM}"),
-    _REGION, _RELEASE_0_2,
+    _REGION,
 )  # fmt: skip
-TAKE_BY_ID: Final = Kind(
-    "take by id", _TAKE, _http("POST /documents/{id}/take"), _EVERY_REGION, _RELEASE_0_2
-)
+TAKE_BY_ID: Final = Kind("take by id", _TAKE, _http("POST /documents/{id}/take"), _EVERY_REGION)
 TAKE_BY_KEY: Final = _keyed(
-    "take by key", _TAKE, _http("POST /documents/take?key={key}"), _EVERY_REGION, _RELEASE_0_2
+    "take by key", _TAKE, _http("POST /documents/take?key={key}"), _EVERY_REGION
 )
 CREATE_SECRET: Final = _secret("create a secret", _CREATE, _single(_create_secret))
 TAKE_SECRET: Final = _secret("take a secret", _TAKE, _single(_secrets, "take", by_ticket=True))
@@ -453,11 +445,9 @@ KINDS: Final = (
     _keyed("POST with key, quorum", _CREATE, _single(_post, _QUORUM), _REGION),
     POST_WITH_KEY,
     PUT,
-    # Release 0.2 holds this election in one region only.
-    _put("PUT /objects, If-None-Match", _CREATE, _CREATE_ONLY_PUT, _WEAK, _RELEASE_0_2,
-         is_exclusive=True),
+    _put("PUT /objects, If-None-Match", _CREATE, _CREATE_ONLY_PUT, _WEAK, is_exclusive=True),
     _put("create-only PUT, any region", _CREATE, _CREATE_ONLY_PUT, _EVERY_REGION,
-         Needs(release=(0, 3)), is_exclusive=True),
+         is_exclusive=True),
     _put("Redis SET", _CREATE, _single(_redis, "SET"), _EVERY_REGION, _REDIS),
     SET_NX,
 
@@ -467,41 +457,41 @@ KINDS: Final = (
     Kind("GET by id, quorum", _READ, _http(f"GET /documents/{{id}}?{_QUORUM}"), _REGION),
     _keyed("GET by key, quorum", _READ, _http(f"GET /documents?key={{key}}&{_QUORUM}"), _REGION),
     GET_BY_KEY,
-    _keyed("GET /objects", _READ, _single(_object, "GET"), _WEAK, _RELEASE_0_2),
+    _keyed("GET /objects", _READ, _single(_object, "GET"), _WEAK),
     _keyed("Redis GET", _READ, _single(_redis, "GET"), _REGION, _REDIS),
 
     CLIENT_DELETE,
     BULK_DELETE,
     _keyed("DELETE by key, quorum", _DELETE, _http(f"DELETE /documents?key={{key}}&{_QUORUM}"),
            _REGION),
-    _keyed("DELETE /objects", _DELETE, _single(_object, "DELETE"), _WEAK, _RELEASE_0_2),
+    _keyed("DELETE /objects", _DELETE, _single(_object, "DELETE"), _WEAK),
     ERASE_BY_ID,
     _keyed("erase by key, each_quorum", _ERASE,
            _http(f"DELETE /documents?key={{key}}&erase=true&{_EACH_QUORUM}"),
-           _EVERY_REGION, _RELEASE_0_2),
+           _EVERY_REGION),
     *SUBJECT_ERASURES,
 
-    Kind("client take", _TAKE, _single(_client, "take"), _EVERY_REGION, _RELEASE_0_2),
+    Kind("client take", _TAKE, _single(_client, "take"), _EVERY_REGION),
     TAKE_BY_ID,
     TAKE_BY_KEY,
     _keyed("Redis GETDEL", _TAKE, _single(_redis, "GETDEL"), _EVERY_REGION, _REDIS),
     _keyed("Redis DEL", _TAKE, _single(_redis, "DEL"), _EVERY_REGION, _REDIS),
 
     CREATE_SECRET,
-    _client_secret("client create of a secret", _CREATE, _single(_client_secrets, _CREATE)),
+    _secret("client create of a secret", _CREATE, _single(_client_secrets, _CREATE)),
     SECRET_STATUS,
     _secret("status by ticket", _READ, _single(_secrets, "status", by_ticket=True)),
-    _client_secret("client status", _READ, _single(_client_secrets, _READ)),
+    _secret("client status", _READ, _single(_client_secrets, _READ)),
     TAKE_SECRET,
-    _client_secret("client take of a secret", _TAKE, _single(_client_secrets, _TAKE)),
+    _secret("client take of a secret", _TAKE, _single(_client_secrets, _TAKE)),
     _secret("withdraw a secret", _TAKE, _single(_secrets, "withdraw", by_ticket=False),
             is_withdrawal=True),
 )
 # fmt: on
 
 TTL: Final = Trait("with a TTL")
-BINARY: Final = Trait("with binary content", _RELEASE_0_2)
-MEDIA_TYPE: Final = Trait("with a media type", _RELEASE_0_2)
+BINARY: Final = Trait("with binary content")
+MEDIA_TYPE: Final = Trait("with a media type")
 SUBJECTS: Final = Trait("with subjects", _SUBJECTS)
 IN_SESSION: Final = Trait("in a session")
 OTHER_REGION: Final = Trait("from another region", Needs(regions=2))

@@ -150,8 +150,6 @@ class Requests:
         return reply.region or (UNKNOWN_REGION if is_unknown else addressed)
 
     def _result_of(self, kind: Kind, reply: Reply) -> Result:
-        if reply.is_unsupported:
-            return Result.UNEXPECTED if self.supports(kind) else Result.NOT_APPLIED
         # Behind a load balancer, a response describes only the last of several attempts.
         is_sent_once = kind.needs.redis or kind.is_exclusive or kind.effect is Effect.TAKE
         is_sent_once |= kind.is_put and self.target.reuses_deleted_keys

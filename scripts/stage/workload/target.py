@@ -1,11 +1,6 @@
 """Describes the cluster under test, and what a kind of request needs from it."""
 
-from typing import Final
-
 import msgspec
-
-#: The first release that has secrets.
-SECRETS_RELEASE: Final = (0, 6)
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,10 +18,6 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     consistency: str | None = None
     #: Each client's pause between two rounds of requests.
     pause_s: float = 0.05
-    #: The oldest release that a node runs during the workload. None is this checkout.
-    release: tuple[int, int] | None = None
-    #: Whether the upgrade from ``release`` to this checkout has been finalized.
-    is_finalized: bool = False
     #: Whether the URLs belong to a load balancer that repeats requests.
     load_balancer: bool = False
     #: The cluster's ``lifecycle.tombstone_retention_s`` and ``lifecycle.clock_skew_max_s``.
@@ -39,16 +30,10 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     def tenants(self) -> list[str]:
         return list(self.tokens) or [""]
 
-    @property
-    def has_secrets(self) -> bool:
-        """Whether every node must serve secrets."""
-        return self.release is None or self.release >= SECRETS_RELEASE or self.is_finalized
-
 
 class Needs(msgspec.Struct, frozen=True, kw_only=True):
     """The requirements of a kind of request."""
 
-    release: tuple[int, int] = (0, 1)
     subjects: bool = False
     secrets: bool = False
     redis: bool = False
@@ -57,10 +42,6 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
 
     def unmet_by(self, target: Target) -> str:
         """Return the reason why a target cannot serve the request, or "" if it can."""
-        if target.release is not None and target.release < self.release:
-            return "needs release {}.{}".format(*self.release)
-        if self.secrets and not target.has_secrets:
-            return "needs a finalized upgrade"
         if self.redis and not target.redis:
             return "no Redis port"
         if len(target.tenants) < self.tenants:

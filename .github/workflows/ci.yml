@@ -25,7 +25,7 @@ jobs:
       # An init process reaps the nodes that the tests kill.
       options: --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           # The upgrade tests run released commits.
           fetch-depth: 0
@@ -33,10 +33,10 @@ jobs:
       # The checkout belongs to another user than the container's.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # Debian 12's Node is too old for the JavaScript client.
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v6
         with:
           node-version: 26
-      # .ci/tools gets Helm, the S3 servers and the other Python versions from conda-forge.
+      # .ci/tools gets Helm, the S3 servers and Python 3.15 from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -19,7 +19,7 @@ from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import decode
 from kvnode.model.record import FINGERPRINT_BYTES
 from kvnode.model.subjects import SubjectHasher
-from kvnode.native import import_plyvel
+from kvnode.storage.database import open_database
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from scripts.erasure.population import TENANTS, Document, Person, Population
 from scripts.erasure.traces import TraceIndex
@@ -176,7 +176,8 @@ def _in_parallel[T](places: Mapping[str, Path], examine: Callable[[Path], T]) ->
 def _contents_in(directory: Path) -> list[str]:
     """Return the content of each live record in a stopped node's database."""
     with (
-        closing(import_plyvel().DB(str(directory))) as database,
+        closing(open_database(directory)) as database,
+        closing(database.raw_iterator(verify_checksums=True)) as rows,
         (directory / "KEYS.0").open("rb") as file,
     ):
         keys = Keys(find_node_keys(directory).keys)
@@ -185,13 +186,14 @@ def _contents_in(directory: Path) -> list[str]:
         def opened(value: bytes) -> bytes:
             return b"".join(Decrypter(keys).decrypt([value]))[:-_TAG_BYTES] or value
 
-        rows = database.iterator(prefix=RECORD_PREFIX, fill_cache=False)
-        records = (decode(document_id_of(key), opened(value)) for key, value in rows)
-        return [
-            record.create.content.decode()
-            for record in records
-            if record.create is not None and record.tombstone is None
-        ]
+        contents = []
+        rows.seek(RECORD_PREFIX)
+        while rows.valid() and (row := rows.item())[0].startswith(RECORD_PREFIX):
+            record = decode(document_id_of(row[0]), opened(row[1]))
+            if record.create is not None and record.tombstone is None:
+                contents.append(record.create.content.decode())
+            rows.next()
+        return contents
 
 
 def _contents_in_backup(target: Path) -> list[str]:

@@ -79,6 +79,7 @@ def two(shared, collector):
 @pytest.fixture
 def core_hider(monkeypatch, tmp_path):
     """While this file exists, the import of the core fails in every new Python process."""
+    pytest.importorskip("plyvel_next")
     file = tmp_path / "sitecustomize.py"
     file.write_text("import sys\nsys.modules['kvnode.native.core'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

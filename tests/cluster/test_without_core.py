@@ -1,11 +1,14 @@
 """A real cluster in plain Python, as it runs where the native core could not be built."""
 
 import asyncio
+import os
+import sys
 
 import pytest
 import stele
 
 from kvnode.native import core
+from scripts.package import run
 from scripts.programs.setting import REDIS_ENABLED, redis_port_of
 from scripts.stage.cluster import call
 from tests.redis.support import each_step_on_another_node
@@ -53,3 +56,25 @@ def test_cluster_without_the_core_serves_documents_and_shares_its_format(make_cl
     assert call("GET", f"{urls[2]}/documents/{kept}?r=one").json["content"] == "kept"
     assert statuses(deleted, "one") == [410] * 3
     assert statuses(create(urls[2], "mixed"), "one") == [200] * 3
+
+
+def test_node_without_any_binding_names_the_remedy_and_keeps_its_data(
+    make_cluster, monkeypatch, tmp_path
+):
+    """This is Python 3.15 without the core."""
+    cluster = make_cluster(nodes=1, config=QUICK)
+    cluster.up()
+    created = call("POST", f"{cluster.http_url('a1')}/documents", {"content": "kept"})
+    cluster.stele("down")
+    hider = tmp_path / "sitecustomize.py"
+    hider.write_text(
+        "import sys\nsys.modules['kvnode.native.core'] = sys.modules['plyvel_next'] = None\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    assert "restore" in run([sys.executable, "-m", "cluster", "--help"], tmp_path)
+    message = " ".join(cluster.stele("up", exit_code=1).stderr.split())
+    assert "run `make fast`" in message
+    assert "Traceback" not in message
+    hider.unlink()
+    cluster.up()
+    assert "kept" in cluster.stele("get", created.json["id"]).stdout

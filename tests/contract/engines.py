@@ -4,10 +4,12 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import contextmanager
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
-from kvnode.native import import_plyvel, leveldb
+from kvnode.native import leveldb
 from kvnode.storage.commit import Engine
 from kvnode.storage.database import create_database
 from kvnode.storage.identity import DatabaseIdentity
@@ -17,8 +19,8 @@ from tests.support.memory import MemoryDisk, MemoryEngine
 
 #: Longest wait for what should come at once; only a failing test ever waits as long.
 PATIENCE_S = 20.0
-#: The fallback binding where the native core was not built.
-PLYVEL = import_plyvel()
+#: The binding of nodes without the native core. Python 3.15 has only the core's.
+PLYVEL = import_module("plyvel_next") if find_spec("plyvel_next") else leveldb
 #: The available LevelDB bindings, by name.
 LIBRARIES = {library.__name__.rpartition(".")[2]: library for library in (leveldb, PLYVEL)}
 

@@ -18,7 +18,7 @@ from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.places import SetAside
 from kvnode.storage.tables import live_tables
 from scripts.stage.search import search
-from tests.contract.engines import PLYVEL, LevelDBBench
+from tests.contract.engines import LevelDBBench
 
 SECRET = b"the password is swordfish, swordfish, swordfish"
 
@@ -42,7 +42,8 @@ def replace_secret(bench):
 
 def test_file_search_finds_content_in_compressed_tables_and_across_log_blocks(tmp_path):
     long_secret = Random(0).randbytes(40_000)
-    with closing(PLYVEL.DB(str(tmp_path), create_if_missing=True, compression="snappy")) as db:
+    plyvel = pytest.importorskip("plyvel_next")
+    with closing(plyvel.DB(str(tmp_path), create_if_missing=True, compression="snappy")) as db:
         db.put(b"k", b"x" * 1000 + SECRET)
         db.compact_range()
         db.put(b"l", long_secret)

@@ -94,6 +94,8 @@ def test_a_power_cut_loses_no_live_key_and_brings_back_no_destroyed_one(
     shim, tmp_path, binding, fsync
 ):
     """Without fsync, commits may be lost, but none from before a destruction of keys."""
+    if binding == "plyvel":
+        pytest.importorskip("plyvel_next")
     steps, disk, checked = sealed_batches(), tmp_path / "disk", set()
     states = list(accumulate(steps, changed, initial={}))
     written = {secret for step in steps for secret in step.values()}

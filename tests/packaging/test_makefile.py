@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from scripts.package import ROOT, pythons
+from scripts.package import ROOT
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def test_broken_virtual_environment_is_recreated(checkout):
     assert not makes_anew(checkout)
     python = checkout / ".venv" / "bin" / "python"
     python.unlink()
-    python.symlink_to("/gone/python3.11")
+    python.symlink_to("/gone/python3.14")
     assert makes_anew(checkout)
 
 
@@ -57,11 +57,9 @@ def test_virtual_environment_is_recreated_when_the_python_variable_changes(check
     assert makes_anew(checkout, f"PYTHON={other}")
 
 
-@pytest.mark.parametrize(
-    ("version", "said"), [((3, 10), "is 3.10."), ((3, 15), "is 3.15."), (None, "is missing.")]
-)
-def test_unsupported_python_error_lists_supported_versions(checkout, tmp_path, version, said):
-    """The versions match pyproject.toml. The user does not get pip or compiler errors instead."""
+@pytest.mark.parametrize(("version", "said"), [((3, 13), "is 3.13."), (None, "is missing.")])
+def test_older_python_is_rejected_with_the_remedy(checkout, tmp_path, version, said):
+    """The user does not get pip or compiler errors instead."""
     shutil.rmtree(checkout / ".venv")
     python = tmp_path / "python"
     if version is not None:  # which says of itself what the case says
@@ -71,7 +69,7 @@ def test_unsupported_python_error_lists_supported_versions(checkout, tmp_path, v
         python.chmod(0o755)
     made = make(checkout, f"PYTHON={python}")
     assert made.returncode != 0
-    *others, newest = pythons()
-    assert f"Stele needs Python {', '.join(others)} or {newest}; " in made.stderr
+    assert "Stele needs Python 3.14 or newer; " in made.stderr
+    assert "run: make python" in made.stderr
     assert said in made.stderr
     assert not (checkout / ".venv").exists()

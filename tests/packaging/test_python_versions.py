@@ -1,7 +1,4 @@
-"""The README's instructions work on each supported Python: ``make pythons``.
-
-Between some of them the version of LevelDB changes.
-"""
+"""Stele works on the newest Python, for which plyvel has no build: ``make pythons``."""
 
 import json
 import sys
@@ -10,26 +7,29 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.native import NO_CORE_WARNING
-from scripts.package import build_wheels, copy_tree, pythons, run
+from scripts.package import build_wheels, copy_tree, run
 from scripts.stage.cluster import LocalCluster
 from tests.packaging.environments import PROGRAM, QUICK, Environment, InstalledCluster, find_python
 from tests.support.pages import example_of_readme
 
-#: These tests download each Python, and Stele's dependencies for it.
+#: These tests download that Python, and Stele's dependencies for it.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
-#: Nodes cannot use this version, because plyvel has no build for it.
 NEWEST = "3.15"
+WITH_TEST_SERVER = """
+import stele.testing
+
+with stele.testing.server() as url, stele.Client(url) as documents:
+    print(documents.get(documents.create("in memory").id).content)
+"""
 
 
-@pytest.mark.parametrize("version", pythons())
-def test_fresh_clone_serves_documents_on_each_supported_python_version(version, tmp_path):
+def test_fresh_clone_serves_documents_on_the_newest_python(tmp_path):
     """The test runs ``make up`` and follows the README.
 
     The documents must survive a switch to this Python and back, because a system upgrade changes
     the Python and may be rolled back.
     """
-    python = find_python(version, tmp_path / "python")
+    python = find_python(NEWEST, tmp_path / "python")
     (tmp_path / "clone").mkdir()
     clone = copy_tree(tmp_path / "clone")
     cluster = InstalledCluster(tmp_path, config=QUICK)
@@ -44,10 +44,9 @@ def test_fresh_clone_serves_documents_on_each_supported_python_version(version, 
         for cluster.bin in (other, own, other):
             if cluster.bin == other:
                 printed = run([*make, f"VAR={tmp_path / 'var'}"], clone)
-                if not NO_CORE_WARNING:
-                    assert "3 of 3 nodes run the native core" in printed
-                    # The core of that Python also loads in this one.
-                    run([sys.executable, "-c", "import kvnode.native.core"], clone)
+                assert "3 of 3 nodes run the native core" in printed
+                # The core of that Python also loads in this one.
+                run([sys.executable, "-c", "import kvnode.native.core"], clone)
                 program, prints = example_of_readme(lambda port: cluster.http_url(f"a{port % 100}"))
                 assert run([other / "python", "-c", program], clone) == prints
             else:
@@ -62,13 +61,15 @@ def test_fresh_clone_serves_documents_on_each_supported_python_version(version, 
         cluster.close()
 
 
-def test_client_works_on_the_newest_python(tmp_path):
-    client = Environment(tmp_path, find_python(NEWEST, tmp_path / "python"))
+def test_client_and_test_server_work_on_the_newest_python_without_the_core(tmp_path):
+    application = Environment(tmp_path, find_python(NEWEST, tmp_path / "python"))
     for name in ("tree", "cluster"):
         (tmp_path / name).mkdir()
     wheels = build_wheels(copy_tree(tmp_path / "tree"), tmp_path, {"STELE_CORE_SOURCES": "none"})
-    client.pip("install", "--no-compile", wheels["stele-client"])
+    application.pip("install", "--no-compile", wheels["stele-client"])
     with closing(LocalCluster(tmp_path / "cluster", nodes=1, config=QUICK)) as cluster:
         cluster.up()
-        printed = client.python("-W", "error", "-c", PROGRAM, cluster.http_url("a1"))
+        printed = application.python("-W", "error", "-c", PROGRAM, cluster.http_url("a1"))
     assert printed.endswith(" not-found")
+    application.pip("install", "--no-compile", wheels["stele"])
+    assert application.python("-W", "error", "-c", WITH_TEST_SERVER) == "in memory"

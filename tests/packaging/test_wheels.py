@@ -115,11 +115,12 @@ def test_other_systems_build_a_pure_wheel_that_needs_neither_leveldb_nor_uvloop(
     with ZipFile(tree / "dist" / f"stele-{stele.__version__}-py3-none-any.whl") as wheel:
         assert "stele/testing.py" in files(wheel)
         required = [*map(Requirement, metadata(wheel).get_all("Requires-Dist"))]
-    for system, version in product(("darwin", "win32", "linux"), ("3.11", "3.14")):
+    for system, version in product(("darwin", "win32", "linux"), ("3.14", "3.15")):
         target = {"sys_platform": system, "python_version": version, "extra": ""}
         names = [item.name for item in required if not item.marker or item.marker.evaluate(target)]
         native = [name for name in names if name.startswith(("plyvel", "uvloop"))]
-        assert len(native) == (2 if system == "linux" else 0)
+        on_linux = ["plyvel-next", "uvloop"] if version == "3.14" else ["uvloop"]
+        assert native == (on_linux if system == "linux" else [])
 
 
 def test_client_wheel_contains_no_server_files(wheels):
@@ -142,8 +143,8 @@ def test_client_wheel_contains_no_server_files(wheels):
 def test_wheels_import_only_bundled_or_declared_packages(name, wheels):
     """``stele load`` once needed ``scripts``, which only a checkout has."""
     own = {"docservice", "stele"} | {path.split("/")[0] for path in files(wheels[name])}
-    # Type checkers have the one built in, and Python has the other from 3.14 on.
-    own |= {"_typeshed", "compression"}
+    # Type checkers have this one built in.
+    own |= {"_typeshed"}
     providers = packages_distributions()
     asked_for = requirements(wheels[name])
     missing = {

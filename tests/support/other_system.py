@@ -6,7 +6,7 @@ PRELUDE = """
 import asyncio, ctypes, os, signal, socket, subprocess, sys, sysconfig, time, urllib.request, uuid
 
 sysconfig.get_config_vars()
-for name in ("plyvel", "plyvel_next", "kvnode.native.core", "uvloop", "fcntl", "resource"):
+for name in ("plyvel_next", "kvnode.native.core", "uvloop", "fcntl", "resource"):
     sys.modules[name] = None
 for module, names in {
     os: "fork register_at_fork statvfs posix_fallocate eventfd geteuid sched_getaffinity",

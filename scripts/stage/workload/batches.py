@@ -135,7 +135,7 @@ async def probe(requests: Requests, documents: Sequence[Document]) -> None:
         rejections[document.tenant, document.name] += 1
         return rejections[document.tenant, document.name] == _ATTEMPTS_MIN
 
-    await _repeat_for_each(is_done, [found for found in documents if can_take or found.has_key])
+    await _repeat_for_each(is_done, documents)
 
 
 async def probe_secrets(requests: Requests, secrets: Sequence[Document]) -> None:

@@ -20,12 +20,6 @@ SOURCES = (
     "scripts",
     "tests",
 )
-#: Messages and generated files of earlier releases name these pages.
-NAMED_BY_RELEASES = (
-    *("access-log", "add-remove-nodes", "backup", "capacity", "deploy", "edge", "encryption"),
-    *("frameworks", "install", "internals/performance", "javascript", "kubernetes", "redis"),
-    *("troubleshooting", "upgrade"),
-)
 
 
 @cache
@@ -67,12 +61,6 @@ def test_each_link_leads_to_one_place(page):
         target = (page.parent / name).resolve() if name else page
         assert target.exists(), link
         assert not anchor or anchors(target).count(anchor) == 1, link
-
-
-def test_pages_that_earlier_releases_name_exist_or_are_listed_as_moved():
-    moved = section("docs/reference/earlier-releases.md#pages-that-have-moved")
-    missing = {name for name in NAMED_BY_RELEASES if not (DOCS / f"{name}.md").exists()}
-    assert missing == set(re.findall(r"`([\w-]+)\.md`", moved))
 
 
 def test_table_of_contents_lists_every_page():

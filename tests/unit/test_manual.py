@@ -5,7 +5,7 @@ from functools import cache
 
 import pytest
 
-from tests.support.pages import PAGES, README, anchor_of, anchors, matches_output, section
+from tests.support.pages import PAGES, README, anchor_of, anchors, matches_output
 
 ROOT = README.parent
 DOCS = ROOT / "docs"

@@ -1,10 +1,9 @@
-// Helpers for Python's C API. The core uses the stable ABI of 3.11, so that one build works on all
+// Helpers for Python's C API. The core uses the stable ABI of 3.14, so that one build works on all
 // later versions.
 
 #ifndef STELE_NATIVE_PYTHON_H_
 #define STELE_NATIVE_PYTHON_H_
 
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <leveldb/slice.h>
 
@@ -16,45 +15,6 @@
 #include <utility>
 
 #include "keys.h"
-
-// Newer headers assume a newer interpreter in two places, even if Py_LIMITED_API asks for 3.11.
-// tests/native/test_headers.py builds with each installed version and runs on the oldest.
-
-// From 3.12 on, these constants are immortal and the macros add no reference. Python 3.11 would
-// eventually free None and abort.
-#undef Py_RETURN_NONE
-#undef Py_RETURN_TRUE
-#undef Py_RETURN_FALSE
-#undef Py_RETURN_NOTIMPLEMENTED
-#define Py_RETURN_NONE return Py_NewRef(Py_None)
-#define Py_RETURN_TRUE return Py_NewRef(Py_True)
-#define Py_RETURN_FALSE return Py_NewRef(Py_False)
-#define Py_RETURN_NOTIMPLEMENTED return Py_NewRef(Py_NotImplemented)
-
-// From 3.13 on, PY_SSIZE_T_CLEAN no longer selects the _SizeT functions, but older interpreters
-// reject "#" formats in the others. The stable ABI keeps these symbols in every version.
-#if PY_VERSION_HEX >= 0x030D0000
-extern "C" {
-PyAPI_FUNC(decltype(PyArg_Parse)) _PyArg_Parse_SizeT;
-PyAPI_FUNC(decltype(PyArg_ParseTuple)) _PyArg_ParseTuple_SizeT;
-PyAPI_FUNC(decltype(PyArg_ParseTupleAndKeywords)) _PyArg_ParseTupleAndKeywords_SizeT;
-PyAPI_FUNC(decltype(PyArg_VaParse)) _PyArg_VaParse_SizeT;
-PyAPI_FUNC(decltype(PyArg_VaParseTupleAndKeywords)) _PyArg_VaParseTupleAndKeywords_SizeT;
-PyAPI_FUNC(decltype(PyObject_CallFunction)) _PyObject_CallFunction_SizeT;
-PyAPI_FUNC(decltype(PyObject_CallMethod)) _PyObject_CallMethod_SizeT;
-PyAPI_FUNC(decltype(Py_BuildValue)) _Py_BuildValue_SizeT;
-PyAPI_FUNC(decltype(Py_VaBuildValue)) _Py_VaBuildValue_SizeT;
-}
-#define PyArg_Parse _PyArg_Parse_SizeT
-#define PyArg_ParseTuple _PyArg_ParseTuple_SizeT
-#define PyArg_ParseTupleAndKeywords _PyArg_ParseTupleAndKeywords_SizeT
-#define PyArg_VaParse _PyArg_VaParse_SizeT
-#define PyArg_VaParseTupleAndKeywords _PyArg_VaParseTupleAndKeywords_SizeT
-#define PyObject_CallFunction _PyObject_CallFunction_SizeT
-#define PyObject_CallMethod _PyObject_CallMethod_SizeT
-#define Py_BuildValue _Py_BuildValue_SizeT
-#define Py_VaBuildValue _Py_VaBuildValue_SizeT
-#endif
 
 namespace stele {
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-#: The stable ABI of 3.11, so that one build serves all later versions of Python.
-LANGUAGE_FLAGS: Final = ("-std=c++17", "-fPIC", "-DPy_LIMITED_API=0x030B0000")
+#: The stable ABI of 3.14, so that one build serves all later versions of Python.
+LANGUAGE_FLAGS: Final = ("-std=c++17", "-fPIC", "-DPy_LIMITED_API=0x030E0000")
 #: The directory beside the core for shared libraries that are shipped with it.
 BUNDLE: Final = "core.libs"
 

@@ -199,8 +199,6 @@ def _program_changes(program: Path, cluster: Path) -> Iterator[Change]:
     """These come first, so that the advice of a failed restore works as printed."""
     yield from changes.directory(DEFAULTS_FILE.parent)
     yield from changes.file(DEFAULTS_FILE, format_variables({"STELE_CLUSTER": str(cluster)}))
-    if not PROGRAM_LINK.is_symlink() and program != PROGRAM_LINK:
-        yield from changes.copy_of(PROGRAM_LINK)
     yield from changes.link(PROGRAM_LINK, program)
 
 

@@ -5,7 +5,7 @@ import textwrap
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.backup.locations import is_url
@@ -13,7 +13,7 @@ from cluster.commands import units
 from cluster.commands.backup_interval import interval_options
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
-from cluster.install import changes, checks, earlier, service
+from cluster.install import changes, checks, service
 from cluster.install.changes import Change
 from cluster.install.defaults import (
     S3_FILE,
@@ -27,8 +27,6 @@ from cluster.install.earlier import Served
 from cluster.install.users import service_can_access
 from cluster.local.credentials import authority_file
 from kvnode.topology.settings import host_and_port
-
-_CRONTAB: Final = Path("/etc/cron.d/stele")
 
 
 class Once(NamedTuple):
@@ -130,7 +128,6 @@ class FirstHost:
 
         names = [name for name in timers if name.endswith(".timer")]
         yield changes.command("systemctl", "enable", "--now", *names)
-        yield from _adopt_cron_jobs()
         yield Change("wait until the node is ready", wait_until_ready)
         if self._once.names:
             yield self._stele("renew", *(f"--name={name}" for name in self._once.names))
@@ -213,14 +210,3 @@ def _s3_credentials() -> Iterator[Change]:
     # The service cannot read root's ~/.aws.
     os.environ.update(dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"), os.devnull))
     os.environ.update(given)
-
-
-def _adopt_cron_jobs() -> Iterator[Change]:
-    """Hand the jobs of an earlier guide over to the timers."""
-    crontab = changes.read_text(_CRONTAB)
-    files = [file for file in earlier.token_files_of(crontab) if file.is_file()]
-    for file in files:
-        yield from changes.link(TOKENS_DIRECTORY / "-".join(file.parts[1:]), file)
-    if (rest := earlier.without_replaced_jobs(crontab, files)) != crontab:
-        yield from changes.copy_of(_CRONTAB)
-        yield from changes.file(_CRONTAB, rest)

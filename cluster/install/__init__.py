@@ -2,7 +2,7 @@
 
     defaults.py    the paths of an installed host, and the defaults that they give every command
     users.py       the service's user
-    earlier.py     what an earlier installation, or the guide of an earlier release, has set up
+    earlier.py     what an earlier installation has set up
     checks.py      the checks that precede the first change
     changes.py     the changes to a host's files and users
     service.py     controls the service, and waits for it

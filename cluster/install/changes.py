@@ -161,15 +161,12 @@ def _require_no_follower(path: Path, var: ClusterDirectory, *, alone: bool) -> N
 
 
 def file(path: Path, text: str) -> Iterator[Change]:
-    """Write one of root's files, or remove it if ``text`` is empty."""
+    """Write one of root's files."""
     if (old := read_text(path)) == text:
         return
     lines = difflib.ndiff(old.splitlines(), text.splitlines())
     diff = "\n".join(line.rstrip() for line in lines if line[0] in "+-")
-    if text:
-        yield Change(f"write {path}", partial(replace_file, path, text), diff)
-    else:
-        yield Change(f"remove {path}", path.unlink, diff)
+    yield Change(f"write {path}", partial(replace_file, path, text), diff)
 
 
 def secret_file(path: Path, text: str) -> Change:

@@ -79,11 +79,10 @@ def check_adoption(printed_unit: str) -> list[str]:
         if not mount.is_mount():
             raise UsageError(f"the service needs a disk at {mount}, but there is none. Mount it.")
     is_other_file = PROGRAM_LINK.is_file() and not PROGRAM_LINK.is_symlink()
-    is_other_file = is_other_file and own_program() != PROGRAM_LINK
-    if is_other_file and not earlier.is_wrapper(read_text(PROGRAM_LINK)):
+    if is_other_file and own_program() != PROGRAM_LINK:
         raise UsageError(
-            f"{PROGRAM_LINK} is not the wrapper of this host's service, and may lead to another "
-            "cluster. If this host should run a node, remove that file."
+            f"{PROGRAM_LINK} is not a link to Stele's program, and may lead to another cluster. "
+            "If this host should run a node, remove that file."
         )
     return edits.changed
 

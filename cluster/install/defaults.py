@@ -34,7 +34,7 @@ def apply_host_defaults() -> None:
     if not (DEFAULTS_FILE.exists() and PROGRAM_LINK.resolve() == own_program().resolve()):
         return
     wanted = {
-        DEFAULTS_FILE: ("STELE_CLUSTER", "STELE_VAR"),
+        DEFAULTS_FILE: ("STELE_CLUSTER",),
         S3_FILE: ("AWS_ACCESS_KEY_ID", "AWS_PROFILE"),
     }
     for file, overriding in wanted.items():

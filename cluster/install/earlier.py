@@ -1,7 +1,6 @@
 """Reads what an earlier installation has set up. This module does no IO.
 
-The guide of release 0.8.0 had the operator write a unit with ``stele unit``, a wrapper script and
-two cron jobs. Nothing that the operator has added to those is dropped without a word.
+An operator may have edited the unit. No such edit is dropped without an error or a warning.
 """
 
 import re
@@ -19,22 +18,8 @@ _LIST_SETTINGS: Final = frozenset(
 )
 #: These lines depend on the release or on the host, and have their own checks.
 _VARYING_LINE_PATTERN: Final = re.compile(
-    r"ExecStart=|ExecStartPre=\+(mountpoint |chown (-h )?stele: (\S*/stele) \3/\S+$)"
+    r"ExecStart=|ExecStartPre=\+(mountpoint |chown -h stele: (\S*/stele) \2/\S+$)"
 )
-#: Releases before 0.8.0 printed these lines, the second one for the backup's directory.
-_RETIRED_LINE_PATTERN: Final = re.compile(r'RestartPreventExitStatus=2$|ReadWritePaths="?-/')
-_WRAPPER_PATTERN: Final = re.compile(
-    r"#!/bin/sh\n(if \[ -e /etc/stele/s3\.env \]; then set -a; \. /etc/stele/s3\.env; fi\n)?"
-    r'exec runuser -u stele -- \S+/stele --cluster \S+ "\$@"\s*'
-)
-_SCHEDULE: Final = r"(?:\S+\s+){5}root\s+"
-_TOKEN_JOB_PATTERN: Final = re.compile(
-    _SCHEDULE + r't=\$\(stele token new [^)]+\) && echo "\$t" > (/[\w./-]+)\s*'
-)
-_CHECK_JOB_PATTERN: Final = re.compile(
-    _SCHEDULE + r'out=\$\( \(stele doctor && stele backup verify \S+\) 2>&1\) \|\| echo "\$out"\s*'
-)
-_NO_JOB_PATTERN: Final = re.compile(r"\s*(#.*|\w+\s*=.*)?\s*")
 
 
 class Served(NamedTuple):
@@ -123,31 +108,9 @@ def find_edits(unit: str, printed: str) -> Edits:
     for name, value in parse_unit_settings(unit):
         if (name, value) not in own and not _VARYING_LINE_PATTERN.match(line := f"{name}={value}"):
             is_added = name in _LIST_SETTINGS or name not in dict(own)
-            is_added = is_added and not _RETIRED_LINE_PATTERN.match(line)
             (edits.added if is_added else edits.changed).append(line)
     return edits
 
 
 def overrides_command(drop_in: str) -> bool:
     return any(name in ("ExecStart", "User") for name, _ in parse_unit_settings(drop_in))
-
-
-def is_wrapper(script: str) -> bool:
-    return _WRAPPER_PATTERN.fullmatch(script) is not None
-
-
-def token_files_of(crontab: str) -> list[Path]:
-    """Return the files into which the guide's jobs write a new token."""
-    jobs = map(_TOKEN_JOB_PATTERN.fullmatch, crontab.splitlines())
-    return [Path(job[1]) for job in jobs if job]
-
-
-def without_replaced_jobs(crontab: str, token_files: list[Path]) -> str:
-    """Remove the guide's check, and its jobs for ``token_files``. Returns "" if no job is left."""
-    kept = [
-        line
-        for line in crontab.splitlines(keepends=True)
-        if not _CHECK_JOB_PATTERN.fullmatch(line)
-        and {*token_files}.isdisjoint(token_files_of(line))
-    ]
-    return "" if all(map(_NO_JOB_PATTERN.fullmatch, kept)) else "".join(kept)

@@ -28,9 +28,6 @@ def test_a_file_is_written_once_and_its_difference_shown(tmp_path):
     assert change.diff == "- old\n+ new"
     assert path.read_text() == "same\nnew\n"
     assert not apply(changes.file(path, "same\nnew\n"))
-    assert apply(changes.file(path, ""))
-    assert not path.exists()
-    assert not apply(changes.file(path, ""))
 
 
 def test_each_replaced_version_is_kept_once(tmp_path, monkeypatch):

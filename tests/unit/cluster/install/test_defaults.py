@@ -35,7 +35,7 @@ def test_an_installed_host_has_a_cluster_and_credentials(host):
 
 
 def test_the_operators_own_cluster_and_key_are_not_mixed_with_the_hosts(host):
-    own = {"STELE_VAR": "prod", "AWS_PROFILE": "other"}
+    own = {"STELE_CLUSTER": "prod", "AWS_PROFILE": "other"}
     assert environment_after(**own) == own
 
 

@@ -1,8 +1,9 @@
 """Builds the offline installer dist/stele.pyz: ``make package``.
 
-This single file installs Stele on hosts without access to a package index. It contains the wheels
-of Stele and its dependencies, with ``scripts/install.py`` as its entry point. Each build gets a
-unique version, so that pip can tell builds apart. Dependency versions come from package-pins.txt.
+This single file installs Stele on hosts without access to a package index. It contains a Python,
+and the wheels of Stele and its dependencies, with ``scripts/install.py`` as its entry point. Each
+build gets a unique version, so that builds can be told apart. Dependency versions come from
+package-pins.txt.
 """
 
 import os
@@ -12,7 +13,6 @@ import shutil
 import subprocess
 import sys
 import time
-import tomllib
 from argparse import ArgumentParser
 from collections.abc import Mapping, Sequence
 from email import message_from_bytes
@@ -23,13 +23,14 @@ from zipfile import ZIP_DEFLATED, ZipFile
 from zipfile import Path as ZipPath
 
 from packaging.requirements import Requirement
-from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name, parse_wheel_filename
 
 from scripts.corebuild.build import FAILURE, MODULE, NOTICES, OUTPUTS
+from scripts.corebuild.commands import BuildError
 from scripts.corebuild.notices import MISSING
 from scripts.corebuild.options import STATIC_SOURCES, Options
-from scripts.install import EXTRAS
+from scripts.corebuild.runtime import build_runtime
+from scripts.install import EXTRAS, HOME, PYTHON, RUNTIME
 
 ROOT: Final = Path(__file__).parents[1]
 #: The directory of each distribution's pyproject.toml.
@@ -84,15 +85,6 @@ def build_wheels(
     return {name: next(to.glob(f"{name.replace('-', '_')}-[0-9]*.whl")) for name in projects}
 
 
-def pythons() -> list[str]:
-    """Return the Python versions that pyproject.toml allows."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    allowed = SpecifierSet(project["requires-python"])
-    return [
-        version for version in (f"3.{number}" for number in range(11, 30)) if version in allowed
-    ]
-
-
 def build(to: Path, build_name: str) -> Path:
     """Build a wheel with a statically linked core, and add ``build_name`` to its version."""
     static = ",".join(name for name in Options.read().sources if name in STATIC_SOURCES) or "none"
@@ -132,10 +124,8 @@ def require_core(wheel: Path) -> None:
     )
 
 
-def download(
-    stele: Path, to: Path, version: str, machine: str, pins: Mapping[str, str]
-) -> dict[str, str]:
-    """Download Stele's dependencies for one Python and one processor, and return their versions.
+def download(stele: Path, to: Path, machine: str, pins: Mapping[str, str]) -> dict[str, str]:
+    """Download Stele's dependencies for one processor, and return their versions.
 
     pip selects wheels for any target, but evaluates environment markers for the Python that it runs
     on. So this function evaluates the markers, for Stele and then for each downloaded wheel.
@@ -143,16 +133,16 @@ def download(
     with TemporaryDirectory(prefix="stele-wheels-") as scratch:
         constraints = Path(scratch, "pins.txt")
         constraints.write_text(_pins_text(pins), encoding="utf-8")
-        options = [f"--dest={scratch}", "--only-binary=:all:", f"--python-version={version}"]
+        options = [f"--dest={scratch}", "--only-binary=:all:", f"--python-version={PYTHON}"]
         options += [f"--platform={name}_{machine}" for name in _LINUX]
         options += [f"--constraint={constraints}"]
-        missing = {"pip", *needs(stele, version, machine, EXTRAS)}
+        missing = {"pip", *needs(stele, machine, EXTRAS)}
         while missing:
             run([sys.executable, *PIP, "download", *options, *sorted(missing)], ROOT)
             wheels = list(Path(scratch).glob("*.whl"))
             parsed = (parse_wheel_filename(wheel.name) for wheel in wheels)
             found: dict[str, str] = {name: str(release) for name, release, _, _ in parsed}
-            needed = {text for wheel in wheels for text in needs(wheel, version, machine)}
+            needed = {text for wheel in wheels for text in needs(wheel, machine)}
             missing = {
                 text for text in needed if canonicalize_name(Requirement(text).name) not in found
             }
@@ -161,25 +151,31 @@ def download(
     return found
 
 
-def collect(stele: Path, versions: Sequence[str]) -> None:
-    """Download the pinned dependencies for several Python versions, next to Stele's wheel."""
+def collect(stele: Path) -> None:
+    """Download the pinned dependencies, next to Stele's wheel."""
     lines = PINS.read_text(encoding="utf-8").splitlines()
     pins = dict(line.split("==") for line in lines if not line.startswith("#"))
-    for version in versions:
-        found = download(stele, stele.parent, version, platform.machine(), pins)
-        if unpinned := sorted(found.keys() - pins.keys()):
-            raise SystemExit(
-                f"No package was made: {PINS.relative_to(ROOT)} has no version for "
-                f"{', '.join(unpinned)}. Run `python -m scripts.package --update-pins`."
-            )
+    found = download(stele, stele.parent, platform.machine(), pins)
+    if unpinned := sorted(found.keys() - pins.keys()):
+        raise SystemExit(
+            f"No package was made: {PINS.relative_to(ROOT)} has no version for "
+            f"{', '.join(unpinned)}. Run `python -m scripts.package --update-pins`."
+        )
+
+
+def add_python(contents: Path) -> bool:
+    """Add the installer's Python to a directory. Returns False if this processor has none."""
+    try:
+        return build_runtime(contents / RUNTIME, HOME / RUNTIME, PYTHON)
+    except BuildError as error:
+        raise SystemExit(f"No package was made: cannot prepare its Python ({error}).") from error
 
 
 def update_pins(stele: Path) -> None:
-    """Pin the newest dependencies that have wheels for every supported Python and processor."""
+    """Pin the newest dependencies that have wheels for every supported processor."""
     pins: dict[str, str] = {}
     for machine in _MACHINES:
-        for version in pythons():
-            pins |= download(stele, stele.parent, version, machine, pins)
+        pins |= download(stele, stele.parent, machine, pins)
     PINS.write_text(_pins_text(pins), encoding="utf-8")
 
 
@@ -190,9 +186,9 @@ def _pins_text(pins: Mapping[str, str]) -> str:
     return header + "".join(f"{name}=={version}\n" for name, version in sorted(pins.items()))
 
 
-def needs(wheel: Path, version: str, machine: str = "", extras: Sequence[str] = ()) -> list[str]:
-    """Return a wheel's requirements for a Python version, a processor and some of its extras."""
-    target = {"python_version": version, "python_full_version": f"{version}.0"}
+def needs(wheel: Path, machine: str = "", extras: Sequence[str] = ()) -> list[str]:
+    """Return a wheel's requirements for the installer's Python, a processor and some extras."""
+    target = {"python_version": PYTHON, "python_full_version": f"{PYTHON}.0"}
     target["platform_machine"] = machine or platform.machine()
     with ZipFile(wheel) as opened:
         (metadata,) = (name for name in opened.namelist() if name.endswith(".dist-info/METADATA"))
@@ -205,14 +201,16 @@ def needs(wheel: Path, version: str, machine: str = "", extras: Sequence[str] = 
     ]
 
 
-def pack(wheels: Path, to: Path) -> None:
-    """Pack the wheels and the installer into one zip application."""
+def pack(contents: Path, to: Path) -> None:
+    """Pack the installer, and a directory's wheels and Python, into one zip application."""
     to.parent.mkdir(exist_ok=True)
     draft = to.with_suffix(".new")
     with ZipFile(draft, "w") as package:
         package.write(Path(__file__).with_name("install.py"), "__main__.py", ZIP_DEFLATED)
-        for wheel in sorted(wheels.glob("*.whl")):
+        for wheel in sorted(contents.glob("*.whl")):
             package.write(wheel, wheel.name)
+        for file in sorted(filter(Path.is_file, (contents / RUNTIME).rglob("*"))):
+            package.write(file, file.relative_to(contents), ZIP_DEFLATED)
     draft.replace(to)
 
 
@@ -223,17 +221,19 @@ def main() -> None:
         "--update-pins", action="store_true", help="Pin the newest dependency versions first."
     )
     arguments = parser.parse_args()
-    to, versions = ROOT / "dist" / "stele.pyz", pythons()
+    to = ROOT / "dist" / "stele.pyz"
     with TemporaryDirectory(prefix="stele-wheels-") as scratch:
         stele = build(Path(scratch), time.strftime("%Y%m%d%H%M%S", time.gmtime()))
         if arguments.update_pins:
             with TemporaryDirectory(prefix="stele-pins-") as pins_directory:
                 update_pins(Path(shutil.copy(stele, pins_directory)))
-        collect(stele, versions)
+        collect(stele)
+        has_python = add_python(Path(scratch))
         pack(Path(scratch), to)
+    python = "with its own Python" if has_python else f"on hosts with Python {PYTHON}"
     print(
-        f"dist/stele.pyz ({to.stat().st_size / 1e6:.0f} MB) installs Stele on hosts with Python "
-        f"{versions[0]} to {versions[-1]}: python3 stele.pyz install"
+        f"dist/stele.pyz ({to.stat().st_size / 1e6:.0f} MB) installs Stele {python}: "
+        "python3 stele.pyz install"
     )
 
 

@@ -10,6 +10,7 @@ describes the behaviour.
     system.py, apt.py, conda.py    the sources of a toolchain
     conda_install.py  runs py-rattler, in a process of its own
     conda_pin.py      regenerates conda-pins.json
+    runtime.py        the Python that ``make package`` puts into stele.pyz
     compiler.py       parallel compilation with an object cache; probe.cc tests a toolchain
     loadcheck.py      checks that a built library loads
     notices.py        the licence notices of the linked libraries

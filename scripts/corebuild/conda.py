@@ -17,7 +17,7 @@ from scripts.corebuild.toolchain import Toolchain, python_headers
 
 PINS: Final = Path(__file__).with_name("conda-pins.json")
 SUBDIRS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
-RATTLER: Final = "py-rattler==0.28.0"
+RATTLER: Final = "py-rattler==0.30.2"
 #: conda-forge has no static LevelDB, so it is shipped beside the core with its dependencies.
 _BUNDLED: Final = ("libleveldb.so.1", "libsnappy.so.1", "libstdc++.so.6", "libgcc_s.so.1")
 #: GCC's libraries carry only their exception to the GPL. Its text comes from the linker's package.
@@ -34,7 +34,7 @@ _LICENCES: Final = {
 class Pin(TypedDict):
     """One pinned conda package."""
 
-    #: "libraries", "compiler" or "python".
+    #: "libraries", "compiler", "python" for its headers, or "runtime" for stele.pyz.
     group: str
     #: Relative to the channel, as in linux-64/name-version-build.conda.
     path: str
@@ -47,7 +47,7 @@ def toolchain(options: Options, cache: Cache, *, with_compiler: bool) -> Toolcha
     installed = () if with_compiler else system.compiler(options)
     headers = python_headers()
     groups = {"libraries": True, "compiler": with_compiler, "python": headers is None}
-    pins = [pin for pin in _pins() if groups[pin["group"]]]
+    pins = [pin for pin in _pins() if groups.get(pin["group"])]
     root = cache.entry(
         f"conda-{digest(*(pin['sha256'] for pin in pins))}", partial(_download, pins, cache)
     )
@@ -74,6 +74,17 @@ def toolchain(options: Options, cache: Cache, *, with_compiler: bool) -> Toolcha
     )
 
 
+def runtime(cache: Cache, final_prefix: Path) -> Path | None:
+    """Return the directory with the Python of stele.pyz, or None if this processor has no pins."""
+    if SUBDIRS.get(platform.machine()) not in json.loads(PINS.read_text(encoding="utf-8")):
+        return None
+    pins = [pin for pin in _pins() if pin["group"] == "runtime"]
+    return cache.entry(
+        f"conda-{digest(bytes(final_prefix), *(pin['sha256'] for pin in pins))}",
+        partial(_install, pins, cache, final_prefix),
+    )
+
+
 def _pins() -> list[Pin]:
     pins: dict[str, list[Pin]] = json.loads(PINS.read_text(encoding="utf-8"))
     if platform.libc_ver()[0] != "glibc":
@@ -83,15 +94,19 @@ def _pins() -> list[Pin]:
     return pins[subdir]
 
 
-def _download(pins: list[Pin], cache: Cache, root: Path) -> None:
+def _install(pins: list[Pin], cache: Cache, final_prefix: Path, root: Path) -> None:
     rattler = cache.entry(RATTLER.replace("==", "-"), partial(_install_rattler, cache.report))
     cache.report(f"downloading from conda-forge ({sum(p['size'] for p in pins) / 1e6:.0f} MB):")
     for pin in pins:
         cache.report(f"  {Path(pin['path']).name} ({pin['size'] / 1e6:.1f} MB)")
     program = Path(__file__).with_name("conda_install.py")
     # -P keeps the modules of this directory from shadowing others.
-    command = (sys.executable, "-P", program, root, json.dumps(pins))
+    command = (sys.executable, "-P", program, root, json.dumps(pins), final_prefix)
     run(*command, environment={"PYTHONPATH": str(rattler)})
+
+
+def _download(pins: list[Pin], cache: Cache, root: Path) -> None:
+    _install(pins, cache, root / "prefix", root)
     # With this file the compiler would make the core search the cache for libraries at run time.
     for specs in root.glob("prefix/lib/gcc/*/*/specs"):
         specs.unlink()

@@ -1,7 +1,8 @@
-"""Installs pinned conda packages: ``python conda_install.py DIRECTORY PINS_AS_JSON``.
+"""Installs pinned conda packages: ``python conda_install.py DIRECTORY PINS_AS_JSON FINAL_PREFIX``.
 
-It creates ``prefix`` with the packages, and ``licences`` with a directory for each. No package
-index is read, and py-rattler rejects a download whose SHA-256 differs from its pin.
+It creates ``prefix`` with the packages, and ``licences`` with a directory for each. The packages
+embed FINAL_PREFIX as their path. No package index is read, and py-rattler rejects a download whose
+SHA-256 differs from its pin.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 
-async def install(root: Path, pins: list[dict[str, Any]]) -> None:
+async def install(root: Path, pins: list[dict[str, Any]], final_prefix: str) -> None:
     import rattler  # noqa: PLC0415 - only this process has it
     from rattler.networking import RetryMiddleware  # noqa: PLC0415
 
@@ -32,6 +33,7 @@ async def install(root: Path, pins: list[dict[str, Any]]) -> None:
     await rattler.install(
         records,
         root / "prefix",
+        alternative_target_prefix=final_prefix,
         cache_dir=root / "packages",
         execute_link_scripts=False,
         show_progress=False,
@@ -48,5 +50,5 @@ def keep_licences(root: Path) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(install(Path(sys.argv[1]), json.loads(sys.argv[2])))
+    asyncio.run(install(Path(sys.argv[1]), json.loads(sys.argv[2]), sys.argv[3]))
     keep_licences(Path(sys.argv[1]))

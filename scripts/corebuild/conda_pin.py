@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+from collections.abc import Iterable
 from typing import Any, Final
 
 from scripts.corebuild.conda import PINS, SUBDIRS, Pin
@@ -12,7 +13,20 @@ from scripts.corebuild.conda import PINS, SUBDIRS, Pin
 _GROUPS: Final = {
     "libraries": ("leveldb 1.23.*", "libopenssl-static 3.*", "openssl 3.*", "ld_impl_{subdir}"),
     "compiler": ("gxx_impl_{subdir} 13.*", "sysroot_{subdir} 2.17.*"),
-    "python": ("python 3.11.*",),
+    "python": ("python 3.14.* *_cp314",),
+}
+#: The group "runtime": the Python of stele.pyz, and the libraries of the modules that it keeps. It
+#: has no library under the GPL, and takes CA certificates from the host.
+_RUNTIME: Final = {
+    "bzip2",
+    "libexpat",
+    "libffi",
+    "liblzma",
+    "libmpdec",
+    "libzlib",
+    "openssl",
+    "python",
+    "zstd",
 }
 #: Dependencies that a build does not use.
 _UNUSED: Final = {
@@ -25,10 +39,15 @@ _UNUSED: Final = {
 }
 
 
-async def solve(subdir: str) -> list[Pin]:
+def _pin(group: str, record: Any) -> Pin:  # noqa: ANN401 - only maintainers have its class
+    path = f"{record.subdir}/{record.file_name}"
+    return Pin(group=group, path=path, size=record.size, sha256=record.sha256.hex())
+
+
+async def _solve(subdir: str, specs: Iterable[str]) -> dict[str, Any]:
+    """Return the newest packages that meet the specifications, by name."""
     import rattler  # noqa: PLC0415 - only maintainers have it
 
-    specs = {name: [s.format(subdir=subdir) for s in group] for name, group in _GROUPS.items()}
     build = rattler.BuildString("0")
     system = [
         rattler.GenericVirtualPackage(rattler.PackageName(name), rattler.Version(version), build)
@@ -36,12 +55,19 @@ async def solve(subdir: str) -> list[Pin]:
     ]
     solved = await rattler.solve(
         ["conda-forge"],
-        [spec for group in specs.values() for spec in group],
+        [*specs],
         platforms=[subdir, "noarch"],
         virtual_packages=system,
     )
-    unassigned: dict[str, Any] = {record.name.normalized: record for record in solved}
-    pins = []
+    return {record.name.normalized: record for record in solved}
+
+
+async def solve(subdir: str) -> list[Pin]:
+    specs = {name: [s.format(subdir=subdir) for s in group] for name, group in _GROUPS.items()}
+    unassigned = await _solve(subdir, (spec for group in specs.values() for spec in group))
+    # On its own, because the static OpenSSL may lag behind the newest fixes.
+    runtime = await _solve(subdir, _GROUPS["python"])
+    pins = [_pin("runtime", runtime[name]) for name in _RUNTIME]
     for group, pending in specs.items():
         while pending:
             name = pending.pop().split()[0]
@@ -50,10 +76,7 @@ async def solve(subdir: str) -> list[Pin]:
             if group != "python":  # Only its headers are used.
                 pending.extend(record.depends)
             if name not in _UNUSED:
-                path = f"{record.subdir}/{record.file_name}"
-                pins.append(
-                    Pin(group=group, path=path, size=record.size, sha256=record.sha256.hex())
-                )
+                pins.append(_pin(group, record))
     return sorted(pins, key=lambda pin: (pin["group"], pin["path"]))
 
 

@@ -10,9 +10,9 @@ MISSING: Final = "No licence file was found in the package of this library."
 _COMMON: Final = re.compile(r"/usr/share/common-licenses/[\w.+-]*\w")
 
 
-def notices(licences: Mapping[str, Sequence[Path]]) -> str:
+def notices(licences: Mapping[str, Sequence[Path]], work: str = "The native core of Stele") -> str:
     """Return one text with the licence files of all libraries, each text only once."""
-    sections = ["The native core of Stele contains or ships with the following libraries.\n"]
+    sections = [f"{work} contains or ships with the following libraries.\n"]
     first_use: dict[str, str] = {}
 
     def add(title: str, files: Sequence[Path]) -> None:

@@ -138,7 +138,7 @@ def test_conda_packages_are_pinned_by_version_and_hash():
     pinned = json.loads(conda.PINS.read_text())
     assert "linux-64" in pinned
     for subdir, pins in pinned.items():
-        assert {pin["group"] for pin in pins} == {"libraries", "compiler", "python"}
+        assert {pin["group"] for pin in pins} == {"libraries", "compiler", "python", "runtime"}
         for pin in pins:
             assert re.fullmatch(rf"({subdir}|noarch)/[\w+-]+-\d[\w.]*-\w+\.conda", pin["path"])
             assert re.fullmatch(r"[0-9a-f]{64}", pin["sha256"])

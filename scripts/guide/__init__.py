@@ -4,5 +4,6 @@ machines.py      containers that boot Debian, on a private network
 setting.py       the hosts, the backup's storage and the application of one scenario
 application.py   an application that keeps its token, its CA and its data
 story.py         installation, reboot, restore, growth, and the loss of the first host
-faults.py        rejected and killed installations, and the adoption of an earlier one
+faults.py        rejected and killed installations, and an S3 server that is not trusted
+upgrade.py       the upgrade of a host that the last release has installed, and its rollback
 """

@@ -18,7 +18,7 @@ from typing import Annotated, Final
 import typer
 
 from scripts.command import run
-from scripts.guide import faults, story
+from scripts.guide import faults, story, upgrade
 from scripts.guide.machines import build_image
 from scripts.guide.setting import Setting, Supplies
 from scripts.hosts.deployment import run_on_hosts
@@ -30,6 +30,7 @@ from scripts.stage.report import print_raw
 
 def _follow_guide_with_s3(setting: Setting) -> None:
     setting.use_minio()
+    faults.reject_untrusted_bucket(setting)
     story.follow_guide(setting)
 
 
@@ -38,7 +39,7 @@ _SCENARIOS: Final[Mapping[str, Callable[[Setting], None]]] = {
     "s3": _follow_guide_with_s3,
     "rejections": faults.reject_installations,
     "kills": faults.kill_installations,
-    "adoption": faults.adopt_earlier_host,
+    "upgrade": upgrade.upgrade_last_release,
 }
 
 
@@ -67,7 +68,8 @@ def guide(
     names = names or [*_SCENARIOS]
     if unknown := {*names} - {*_SCENARIOS}:
         raise typer.BadParameter(f"there is no scenario {min(unknown)}.")
-    programs = ["debootstrap", "systemd-nspawn", "ssh-keygen", *["minio", "curl"] * ("s3" in names)]
+    programs = ["debootstrap", "systemd-nspawn", "ssh-keygen"]
+    programs += ["minio", "curl", "openssl"] * ("s3" in names)
     lacking = (f"{program} is not installed" for program in programs if not shutil.which(program))
     if reason := missing() or next(lacking, ""):
         typer.echo(f"guide: {reason}.", err=True)

@@ -1,24 +1,18 @@
-"""Installations that are rejected or killed, and the adoption of a host of an earlier guide."""
+"""Installations that are rejected or killed."""
 
 import os
 import random
 import re
-import shutil
 import signal
-import sys
 import time
-from pathlib import Path
 from typing import Final
 
 from scripts.guide import story
 from scripts.guide.machines import Machine
-from scripts.guide.setting import FIRST, TARGET, Setting, blocks_of
-from scripts.package import ROOT, run
+from scripts.guide.setting import FIRST, S3_CA_FILE, S3_ENDPOINT, TARGET, Setting
 from scripts.stage.expect import expect
 from scripts.stage.report import print_raw
 
-#: The last release whose guide had the operator write a wrapper and cron jobs.
-_EARLIER_COMMIT: Final = "4734d9cc"
 _INSTALLER: Final = "python3 stele.pyz"
 _PROGRAM: Final = "/opt/stele/bin/stele"
 #: Lists all that an installation changes, apart from a running node's own files.
@@ -31,7 +25,7 @@ _LIST_FILES: Final = """
 _KILL_DELAY_MAX_S: Final = 0.05
 
 
-def _expect_no_change(host: Machine, command: str, message: str, *, fails: bool = True) -> None:
+def expect_no_change(host: Machine, command: str, message: str, *, fails: bool = True) -> None:
     before = host.run(_LIST_FILES)
     done = host.try_run(command)
     printed = " ".join(done.stdout.split())
@@ -57,14 +51,14 @@ def _without(program: str, command: str) -> str:
 def reject_installations(setting: Setting) -> None:
     """Each error is clear, and leaves the host as it was."""
     first = story.install_first_host(setting)
-    _expect_no_change(first, "stele install --port 9090", "Pass --port 8080")
-    _expect_no_change(first, "stele install --backup /mnt/backup/new", "add --take-over")
-    _expect_no_change(first, "stele install --dry-run", "restart stele.service", fails=False)
+    expect_no_change(first, "stele install --port 9090", "Pass --port 8080")
+    expect_no_change(first, "stele install --backup /mnt/backup/new", "add --take-over")
+    expect_no_change(first, "stele install --dry-run", "restart stele.service", fails=False)
 
     host = setting.new_host("second", "10.0.0.2", "recovery.key", "ca.key")
     new, restore = "install --backup /mnt/backup/new", f"install --backup {TARGET}"
-    _expect_no_change(host, f"{_INSTALLER} {new} --dry-run", "run useradd", fails=False)
-    _expect_no_change(host, _listening(8081, f"{_INSTALLER} {new}"), "cannot listen on port 8081")
+    expect_no_change(host, f"{_INSTALLER} {new} --dry-run", "run useradd", fails=False)
+    expect_no_change(host, _listening(8081, f"{_INSTALLER} {new}"), "cannot listen on port 8081")
     # The other cases save the time for unpacking.
     host.run(f"{_INSTALLER} /opt/stele; {_PROGRAM} serve other --secure --backup b --prepare-only")
     bucket = "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b AWS_ENDPOINT_URL=http://10.0.0.99:9000"
@@ -79,7 +73,7 @@ def reject_installations(setting: Setting) -> None:
         (_without("/usr/sbin/useradd", f"{_PROGRAM} {new}"), "apt install passwd"),
         (f"runuser -u nobody -- {_PROGRAM} {new}", "only root"),
     ):
-        _expect_no_change(host, command, message)
+        expect_no_change(host, command, message)
 
     # Only a restore itself finds the old host alive. That host must keep its backup's files.
     story.take_service_uid(host)
@@ -107,6 +101,19 @@ def reject_installations(setting: Setting) -> None:
         stele install --backup /mnt/backup/third --take-over
     """)
     setting.check_application("served as it is")
+
+
+def reject_untrusted_bucket(setting: Setting) -> None:
+    """The host's CA certificates decide, for botocore and for Python's own TLS clients."""
+    host = setting.new_host("distrustful", "10.0.0.9")
+    probe = f"from urllib.request import urlopen; urlopen('{S3_ENDPOINT}/minio/health/cluster')"
+    fetch = f'/opt/stele/bin/python -c "{probe}"'
+    install = setting.with_credentials(f"{_PROGRAM} install --backup {setting.target}")
+    host.run(f"{_INSTALLER} /opt/stele; {fetch}\n{install} --dry-run")
+    host.run(f"rm {S3_CA_FILE}; update-ca-certificates --fresh")
+    expect("CERTIFICATE_VERIFY_FAILED" in host.run(fetch, exit_code=1), "Python rejects the server")
+    expect_no_change(host, install, "certificate")
+    host.power_off()
 
 
 def kill_at_each_step(host: Machine, command: str) -> None:
@@ -157,58 +164,8 @@ def kill_installations(setting: Setting) -> None:
         for file in ("a2.stele", "a3.stele"):
             host.run(f"scp /var/lib/stele/cluster.credentials/{file} {address}:")
         if name == "a2":
-            _expect_no_change(joined, f"{_INSTALLER} install a3.stele", "on its own host")
+            expect_no_change(joined, f"{_INSTALLER} install a3.stele", "on its own host")
         kill_at_each_step(joined, f"{_INSTALLER} install {name}.stele")
     kill_at_each_step(host, add)
     setting.check_application("killed growth", "10.0.0.2", "10.0.0.3")
     story.check_timers(host)
-
-
-def adopt_earlier_host(setting: Setting) -> None:
-    """Set a host up by the earlier guide, upgrade it in the old way, and then adopt it."""
-    page = run(["git", "show", f"{_EARLIER_COMMIT}:docs/one-host.md"], ROOT)
-    host = setting.new_host("first", FIRST)
-    shutil.copy(_earlier_installer(setting.supplies.cache), host.path("/root/earlier.pyz"))
-    # The first block downloads dependencies, which this network cannot.
-    _, create, wrap = blocks_of(page, "Install")
-    headings = "Start the service", "Store and erase data", "Schedule two jobs"
-    steps = [block for heading in headings for block in blocks_of(page, heading)]
-    public = create.replace("--serve", "--public --serve")
-    host.run("\n".join(["python3 earlier.pyz /opt/stele", public, wrap, *steps]))
-    host.run(f"stele renew --name {FIRST}; chgrp mail /etc/shop/token")
-    setting.set_up_application(host, "/etc/shop/token")
-    setting.check_application("earlier release")
-
-    host.run(f"{_INSTALLER} /opt/stele; systemctl restart stele")
-    story.wait_until_healthy(host)
-    mail = host.run("""
-        cp /etc/shop/token before
-        sed -n 's/^0 . . \\* \\* root //p' /etc/cron.d/stele | sh -e 2> /dev/null
-        ! cmp -s /etc/shop/token before
-    """)
-    expect(not mail, f"the cron jobs print nothing:\n{mail}")
-    setting.check_application("left alone")
-
-    kill_at_each_step(host, f"{_PROGRAM} install")
-    host.run(f"""
-        {_INSTALLER} install
-        test -L /usr/local/bin/stele; test ! -e /etc/cron.d/stele
-        cp /etc/shop/token before; stele token renew /etc/stele/tokens
-        test "$(stat -c %G /etc/shop/token)" = mail
-        ! cmp -s /etc/shop/token before
-    """)
-    setting.check_application("adoption")
-    story.grow(setting, host)
-    story.check_timers(host)
-
-
-def _earlier_installer(cache: Path) -> Path:
-    installer = cache / f"stele-{_EARLIER_COMMIT}.pyz"
-    if not installer.exists():
-        (tree := cache / _EARLIER_COMMIT).mkdir(exist_ok=True)
-        run(["git", "archive", "--output", tree / "tree.tar", _EARLIER_COMMIT], ROOT)
-        run(["tar", "--extract", "--file", "tree.tar"], tree)
-        run([sys.executable, "-m", "scripts.package"], tree)
-        (tree / "dist" / "stele.pyz").rename(installer)
-        shutil.rmtree(tree)
-    return installer

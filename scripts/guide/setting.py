@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from scripts.guide.machines import Machine
 from scripts.hosts.network import Network
-from scripts.package import ROOT
+from scripts.package import ROOT, run
 from scripts.stage.cluster import wait_until
 from scripts.stage.expect import expect
 from scripts.stage.report import print_raw
@@ -25,6 +25,9 @@ TOKEN_FILE: Final = "/etc/stele/tokens/shop"  # noqa: S105 (a path)
 _CA_FILE: Final = "/var/lib/stele/cluster.credentials/ca.crt"
 #: The application and MinIO run at this address.
 _OFFICE: Final = "10.0.0.100"
+S3_ENDPOINT: Final = f"https://{_OFFICE}:9000"
+#: On each host, the CA of the S3 server.
+S3_CA_FILE: Final = "/usr/local/share/ca-certificates/office.crt"
 _APPLICATION: Final = Path(__file__).with_name("application.py")
 
 
@@ -52,6 +55,7 @@ class Setting:
         self.supplies, self.target = supplies, TARGET
         self._net, self._root, self._stack = net, root, stack
         self._variables: dict[str, str] = {}
+        self._s3_ca: Path | None = None
         #: Has the application's files, and those that the operator has saved.
         self.office = root / "office"
         self.office.mkdir()
@@ -59,6 +63,10 @@ class Setting:
         net.add("office", _OFFICE)
 
     def use_minio(self) -> None:
+        """Keep the backup in a bucket, behind TLS with a CA that each new host is given."""
+        (certificates := self._root / "certs").mkdir()
+        _issue_s3_certificate(certificates)
+        self._s3_ca = certificates / "ca.crt"
         (self._root / "minio" / "backups").mkdir(parents=True)
         settings = {"ROOT_USER": KEY, "ROOT_PASSWORD": SECRET, "UPDATE": "off", "BROWSER": "off"}
         command = ["minio", "server", "minio", f"--address={_OFFICE}:9000", "--certs-dir=certs"]
@@ -70,17 +78,15 @@ class Setting:
         )
         self._stack.enter_context(server)
         self._stack.callback(server.kill)
-        endpoint = f"http://{_OFFICE}:9000"
-        probe = self._net.on(
-            "office", ["curl", "-sf", "--noproxy", "*", f"{endpoint}/minio/health/cluster"]
-        )
+        curl = ["curl", "-sf", "--noproxy", "*", "--cacert", str(self._s3_ca)]
+        probe = self._net.on("office", [*curl, f"{S3_ENDPOINT}/minio/health/cluster"])
         wait_until(lambda: not subprocess.call(probe))
         self.target = "s3://backups/stele"
         self._variables = {
             "AWS_ACCESS_KEY_ID": KEY,
             "AWS_SECRET_ACCESS_KEY": SECRET,
             "AWS_DEFAULT_REGION": "us-east-1",
-            "AWS_ENDPOINT_URL": endpoint,
+            "AWS_ENDPOINT_URL": S3_ENDPOINT,
             "AWS_EC2_METADATA_DISABLED": "true",
         }
 
@@ -91,6 +97,9 @@ class Setting:
         self._stack.callback(host.power_off)
         host.boot()
         shutil.copy(self.supplies.installer, host.path("/root/stele.pyz"))
+        if self._s3_ca:
+            shutil.copy(self._s3_ca, host.path(S3_CA_FILE))
+            host.run("update-ca-certificates")
         for file in saved:
             shutil.copy(self.office / file, host.path("/root"))
         return host
@@ -144,6 +153,17 @@ class Setting:
                 application.kill()
                 raise
             _finish(application)
+
+
+def _issue_s3_certificate(directory: Path) -> None:
+    """Write ca.crt, and the server's certificate and key under the names that MinIO expects."""
+    request = "openssl req -x509 -days 2 -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256"
+    for options in (
+        "-subj /CN=Office -keyout ca.key -out ca.crt -addext keyUsage=critical,keyCertSign",
+        "-subj /CN=S3 -keyout private.key -out public.crt -CA ca.crt -CAkey ca.key "
+        f"-addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{_OFFICE}",
+    ):
+        run(f"{request} {options}".split(), directory)
 
 
 def _finish(application: subprocess.Popen[str]) -> None:

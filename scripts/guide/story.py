@@ -26,9 +26,16 @@ def follow_guide(setting: Setting) -> None:
     _check_failed_night(setting, host)
     setting.check_application("timers")
 
+    # A system upgrade replaces the host's Python.
+    host.run("""
+        for part in bin lib; do mkdir $part; mv /usr/$part/python3* $part; done
+        stele install
+        for part in bin lib; do mv $part/* /usr/$part; done
+    """)
+    setting.check_application("system upgrade")
+
     (upgrade,) = setting.guide(_PAGE, "Upgrade and repair")
-    # After a new minor version, Python looks for its packages in another directory.
-    host.run("mv /opt/stele/lib/python3.* /opt/stele/lib/python3.0; ! stele --version")
+    host.run("rm -r /opt/stele/lib; ! stele --version")
     run_without_warnings(host, upgrade.replace("stele.pyz", "/opt/stele/stele.pyz"))
     setting.check_application("repair")
 

@@ -1,0 +1,84 @@
+"""A host that the last release has installed is upgraded and rolled back, and keeps its data."""
+
+import shutil
+import sys
+from pathlib import Path
+from typing import Final
+
+from scripts.guide import faults, story
+from scripts.guide.machines import Machine
+from scripts.guide.setting import FIRST, Setting
+from scripts.package import ROOT, run
+from scripts.stage.expect import expect
+from scripts.stage.releases import LAST_RELEASE
+
+_OLD: Final = "python3 earlier.pyz"
+_NEW: Final = "python3 stele.pyz"
+#: Prints the libraries of Python packages that the service has loaded, but that are gone.
+_LIST_LOST_FILES: Final = """
+    grep 'site-packages.*(deleted)' /proc/$(systemctl show --value -p MainPID stele)/maps || true
+"""
+
+
+def upgrade_last_release(setting: Setting) -> None:
+    """Go back and forth with ``install``, and with the command that only replaces the program."""
+    host = setting.new_host("first", FIRST)
+    shutil.copy(_earlier_installer(setting.supplies.cache), host.path("/root/earlier.pyz"))
+    (install,) = setting.guide("one-host.md", "Install")
+    host.run(install.replace(_NEW, _OLD))
+    host.run("\n".join(setting.guide("one-host.md", "Store and erase data")))
+    setting.set_up_application(host)
+    setting.check_application("last release")
+    old_version = host.run("stele --version")
+
+    def check(stage: str, *, is_old: bool) -> None:
+        version = host.run("stele --version")
+        expect((version == old_version) == is_old, f"after the {stage}, the program is {version}")
+        setting.check_application(stage)
+
+    faults.expect_no_change(host, f"{_NEW} install --port 9090", "Pass --port 8080")
+    check("rejected upgrade", is_old=True)
+
+    (upgrade,) = setting.guide("one-host.md", "Upgrade and repair")
+    with setting.load():
+        story.run_without_warnings(host, upgrade)
+    check("upgrade", is_old=False)
+    story.check_timers(host)
+
+    host.run(f"{_OLD} install")
+    check("rollback", is_old=True)
+
+    host.run(f"{_NEW} /opt/stele")
+    lost = host.run(_LIST_LOST_FILES)
+    expect(not lost, f"the running service keeps its modules:\n{lost}")
+    check("replacement of the program", is_old=False)
+    _restart(host)
+    check("restart", is_old=False)
+
+    host.run(f"{_OLD} /opt/stele")
+    _restart(host)
+    check("rollback of the program", is_old=True)
+
+    faults.kill_at_each_step(host, upgrade)
+    check("killed upgrade", is_old=False)
+    host.run("test ! -e /opt/stele/lib/python3.11")
+    story.grow(setting, host)
+    story.check_timers(host)
+
+
+def _restart(host: Machine) -> None:
+    host.run("systemctl restart stele")
+    story.wait_until_healthy(host)
+
+
+def _earlier_installer(cache: Path) -> Path:
+    commit = LAST_RELEASE.commit
+    installer = cache / f"stele-{commit}.pyz"
+    if not installer.exists():
+        (tree := cache / commit).mkdir(exist_ok=True)
+        run(["git", "archive", "--output", tree / "tree.tar", commit], ROOT)
+        run(["tar", "--extract", "--file", "tree.tar"], tree)
+        run([sys.executable, "-m", "scripts.package"], tree)
+        (tree / "dist" / "stele.pyz").rename(installer)
+        shutil.rmtree(tree)
+    return installer

@@ -63,8 +63,8 @@ def find_node_keys(
         Path(DEFAULT_NODE_FILE_PATH),
     ]
     sources = [source for place in places for source in _sources_in(place)]
-    for parent, _, names in os.walk(directory):
-        sources += (Path(parent, name) for name in sorted(names) if name.endswith(_ENDS_OF_SOURCES))
+    for parent, _, names in directory.walk():
+        sources += (parent / name for name in sorted(names) if name.endswith(_ENDS_OF_SOURCES))
     for source in dict.fromkeys(sources):
         if os.path.isfile(source):  # noqa: PTH113 (never raises)
             _add_source(found, source)

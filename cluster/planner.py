@@ -177,8 +177,8 @@ def apply_initial_settings(
     plan = apply_config_file(plan, config) if config else plan
     if max(sizes) > plan.replication.copies:
         return plan
-    # Every node holds every partition, so the default is as good, and release 0.3 accepts it. The
-    # Helm chart relies on this when it derives an existing cluster's files from `existingSecret`.
+    # Every node holds every partition, so the default is as good. The Helm chart relies on this
+    # when it derives an existing cluster's files from `existingSecret`.
     return msgspec.structs.replace(plan, initial_placement="scattered")
 
 

@@ -12,5 +12,5 @@ tenants.py        finds the tenant that an empty selection may have meant
 settings.py       reads the nodes' settings, and waits for a change
 jobs.py           follows repairs, drains and layout changes
 copies.py         raises the replication factor
-upgrade.py        explains what blocks the end of an upgrade
+upgrade.py        checks the peers' release, and explains what blocks the end of an upgrade
 """

@@ -15,6 +15,8 @@ Rules
 6. In TLS 1.3, a client completes its handshake before the server checks the client's certificate. A
    node that rejects the certificate then just closes the connection, so further requests are needed
    to find that cause.
+7. A node whose release is too old is rejected when it first reports its version. Its responses may
+   still decode, but it would ignore parts of this release's requests.
 """
 
 import http.client
@@ -35,7 +37,9 @@ from kvnode.security.contexts import client_context
 from kvnode.security.identity import peer_subject
 from kvnode.topology.ids import CLUSTER_ID_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
+from kvnode.views import routes
 from kvnode.views.findings import make_finding
+from kvnode.views.releases import OLDEST_PEER_RELEASE, Release
 from kvnode.views.routes import Request
 from kvnode.views.templates import FindingValues
 
@@ -48,6 +52,8 @@ _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FOR
 _ERROR_TEXT_CHARS_MAX: Final = 200
 #: The errors of a connection that the other side has closed.
 _DISCONNECT_ERRORS: Final = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
+#: A command's first request to a node has one of these routes (rule 7).
+_ROUTES_WITH_RELEASE: Final = (routes.VERSION, routes.CLUSTER, routes.STATUS, routes.SNAPSHOT)
 
 
 #: The attribute of a node's settings that holds its ``_TLSContexts``. It is never serialised.
@@ -200,7 +206,7 @@ class RequestFailed(NoResponse):
 
 
 class NotFound(RequestFailed):
-    """The node lacks the route because it runs an older release, or lacks the requested job."""
+    """The node lacks the route, or the requested job."""
 
 
 class WrongCluster(NoResponse):
@@ -226,6 +232,14 @@ class AccessDenied(NoResponse):
         super().__init__(f"{node.id} cannot be queried: {reason}")
         self.reason = reason
         self.finding = make_finding("barred", node.id, **values or FindingValues(why=reason))
+
+
+class OutdatedNode(AccessDenied):
+    """The node is running, but its release is too old for this command (rule 7)."""
+
+    def __init__(self, node: NodeSettings, version: str = "") -> None:
+        reason = f"it runs a release before {OLDEST_PEER_RELEASE}" + (version and f" ({version})")
+        super().__init__(node, reason, FindingValues(why=reason, kind="release"))
 
 
 def _raise_if_certificate_rejected(node: NodeSettings, timeout_s: float) -> None:
@@ -284,7 +298,7 @@ def open_response(
     try:
         connection.request(method, path, body, headers)
         response = connection.getresponse()
-        # Nodes of older releases don't name their cluster.
+        # Another program on that port names no cluster, and neither does an outdated node.
         cluster_id = response.getheader(CLUSTER_ID_HEADER)
         if cluster_id and node.cluster_id and cluster_id != node.cluster_id:
             raise WrongCluster(node, cluster_id[:_SHOWN_CLUSTER_ID_CHARS_MAX])
@@ -357,4 +371,9 @@ def send[Response](
             )
         if (response_type := route.response_type()) is bytes:
             return cast("Response", response.read())
-        return msgspec.json.decode(response.read(_RESPONSE_BYTES_MAX), type=response_type)
+        content = response.read(_RESPONSE_BYTES_MAX)
+        if route in _ROUTES_WITH_RELEASE:
+            release = msgspec.json.decode(content, type=Release)
+            if release.is_outdated:
+                raise OutdatedNode(node, release.version)
+        return msgspec.json.decode(content, type=response_type)

@@ -4,8 +4,9 @@ Rules
 -----
 1. The operator's file gives only the cluster's identity, the credentials and the first contacts.
    Members, addresses and settings come from the nodes, on first use. The file is never written.
-2. If no node responds, or every node rejects the operator, ``ClusterUnreachable`` is raised. Only
-   ``roster`` falls back to the file, for commands that diagnose or start a stopped cluster.
+2. If no node responds, every node rejects the operator, or a node's release is too old,
+   ``ClusterUnreachable`` is raised. Only ``roster`` falls back to the file, for commands that
+   diagnose, stop or start a cluster.
 3. A request for any node goes to the last node that served such a request, and then to the ready
    nodes. Nodes that have just failed come last.
 """
@@ -19,12 +20,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from cluster.admin import api, discovery
-from cluster.admin.api import AccessDenied, NoResponse, RequestRejected, WrongCluster
+from cluster.admin.api import AccessDenied, NoResponse, OutdatedNode, RequestRejected, WrongCluster
 from cluster.directory import ClusterDirectory, select_by_name
 from cluster.errors import EXIT_UNREACHABLE, CommandError, UsageError
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 from kvnode.views.findings import describe_finding
-from kvnode.views.formatting import format_list
 from kvnode.views.members import ClusterView, Roster
 from kvnode.views.routes import Request
 
@@ -44,7 +44,7 @@ class ClusterUnreachable(CommandError):
 
 
 class ClusterDenied(ClusterUnreachable):
-    """Nodes are running, but they reject the operator or belong to another cluster."""
+    """Nodes are running, but they reject the operator, belong to another cluster or are too old."""
 
 
 class Responses[Result](NamedTuple):
@@ -123,24 +123,15 @@ class Cluster:
         return [node for node in nodes if isinstance(self._probes.get(node), ClusterView)]
 
     @property
-    def addressable_nodes(self) -> list[NodeSettings]:
-        """Like ``nodes``, for a caller that can do without members whose address is unknown."""
+    def nodes(self) -> list[NodeSettings]:
+        """All members, and the nodes that are about to join or still run after leaving."""
         roster = self.roster
         errors = [probe for probe in self._probes.values() if isinstance(probe, NoResponse)]
+        if outdated := [error for error in errors if isinstance(error, OutdatedNode)]:
+            raise unreachable_error(roster.nodes, *outdated)
         if len(errors) == len(self._probes):
             raise unreachable_error(roster.nodes, *errors)
         return roster.current
-
-    @property
-    def nodes(self) -> list[NodeSettings]:
-        """All members, and the nodes that are about to join or still run after leaving."""
-        if missing := self.roster.without_address:
-            raise CommandError(
-                f"{self.var.cluster_file} has no address for member {format_list(missing)}, and "
-                "the nodes' release does not report it. Get a newer copy of the file from the "
-                "operator who changed the cluster."
-            )
-        return self.addressable_nodes
 
     def region_nodes(self, region: str) -> list[NodeSettings]:
         return [node for node in self.nodes if node.region == region]
@@ -162,7 +153,7 @@ class Cluster:
 
     def serving_nodes(self) -> list[NodeSettings]:
         """Return nodes for clients' requests: some ready ones, or else those that respond."""
-        nodes = self.addressable_nodes
+        nodes = self.nodes
         new = [node for node in discovery.sample(nodes) if node not in self._probes]
         self._probe(new, discovery.PROBE_TIMEOUT_S)
         if serving := [node for node in nodes if self._is_ready(node)] or self.responding:
@@ -208,7 +199,7 @@ class Cluster:
         self, request: Request[Result], nodes: Sequence[NodeSettings] | None = None
     ) -> Result:
         """Try the nodes in turn, and return the first response. Raises ClusterUnreachable."""
-        nodes = self.addressable_nodes if nodes is None else nodes
+        nodes = self.nodes if nodes is None else nodes
         errors, rejections = list[NoResponse](), list[RequestRejected]()
         for node in sorted(nodes, key=self._rank):
             try:

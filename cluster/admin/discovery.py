@@ -12,13 +12,11 @@ Rules
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from msgspec.structs import asdict
-
 from cluster.admin import api
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
-from kvnode.views.members import ClusterView, RegionMembers, Roster, build_roster
+from kvnode.views.members import ClusterView, Roster, build_roster
 
 PROBE_TIMEOUT_S: Final = 1.0
 #: Queries nodes with a timeout in seconds, and returns the views of those that responded.
@@ -52,34 +50,6 @@ def fetch_view(node: NodeSettings, timeout_s: float) -> ClusterView:
     try:
         return api.send(node, routes.CLUSTER(), timeout_s)
     except api.NotFound:
-        return _fetch_view_of_release_0_3(node, timeout_s)
-
-
-def _fetch_view_of_release_0_3(node: NodeSettings, timeout_s: float) -> ClusterView:
-    """Assemble the view from older routes, which have only the registered addresses."""
-    status = api.send(node, routes.STATUS(), timeout_s)
-    layout = status.layout or api.send(node, routes.LAYOUT(), timeout_s)
-    addresses = api.send(node, routes.TOKENS(), timeout_s).addresses if api.uses_tls(node) else {}
-    located = [
-        NodeSettings(
-            id=member.id,
-            region=region.region,
-            zone=member.zone,
-            weight=member.weight,
-            **asdict(addresses[member.id]),
-        )
-        for region in layout.regions.values()
-        for member in region.members
-        if member.id in addresses
-    ]
-    return ClusterView(
-        node=status.node,
-        ready=status.ready,
-        regions={
-            name: RegionMembers(region.epoch, region.ids) for name, region in layout.regions.items()
-        },
-        nodes=[*located, *layout.staged.add],
-        registered=list(addresses),
-        staged=[added.id for added in layout.staged.add],
-        gone_regions=status.gone_regions,
-    )
+        # A node without the route is probably outdated, and this request then raises that error.
+        api.send(node, routes.VERSION(), timeout_s)
+        raise

@@ -121,8 +121,8 @@ def _list_files(directory: Path) -> tuple[list[Path], dict[Path, str]]:
         else:
             problems[path] = error.strerror or str(error)
 
-    for parent, directories, names in os.walk(directory, onerror=note):
-        for path in (Path(parent, name) for name in (*directories, *names)):
+    for parent, directories, names in directory.walk(on_error=note):
+        for path in (parent / name for name in (*directories, *names)):
             try:
                 mode = path.stat().st_mode
             except OSError as error:

@@ -122,7 +122,7 @@ class DocumentInvocation(Invocation):
         """Return a client of the usable nodes. The caller must close it."""
         nodes, options = self._nodes_and_options
         # Successive commands use one region, because another may lack a key's latest writes.
-        region_of = {node.id: node.region for node in self.cluster.addressable_nodes}
+        region_of = {node.id: node.region for node in self.cluster.nodes}
         by_region: dict[str, list[str]] = {}
         for url, name in nodes.items():
             by_region.setdefault(region_of[name], []).append(url)

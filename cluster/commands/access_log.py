@@ -1,7 +1,7 @@
 """``stele access-log`` searches access logs for a subject, a document, a token or a tenant."""
 
 from collections.abc import Callable, Iterator
-from itertools import chain, islice
+from itertools import batched, chain
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -132,7 +132,7 @@ def _query_members(call: Invocation) -> Members | None:
     except CommandError, ConfigError, OSError:
         # Logs can be searched without their cluster, and the verdict then has a warning.
         return None
-    names = (*(node.id for node in roster.current), *roster.without_address)
+    names = [node.id for node in roster.current]
     return {name: states.get(name) for name in names}
 
 
@@ -151,7 +151,7 @@ def _print_lines(call: Invocation, read_lines: Callable[[], Iterator[FoundLine]]
 
 
 def _echo_all(lines: Iterator[str]) -> None:
-    while batch := [*islice(lines, _LINES_PER_WRITE)]:
+    for batch in batched(lines, _LINES_PER_WRITE, strict=False):
         typer.echo("\n".join(batch))
 
 

@@ -174,8 +174,8 @@ def _query_nodes(call: Invocation) -> dict[str, NodeKeysView | None]:
     roster = call.cluster.roster
     statuses = call.cluster.send_to_all(routes.STATUS(), roster.nodes).received
     return {
-        node: (statuses[node].node_keys or None) if node in statuses else None
-        for node in (*(node.id for node in roster.nodes), *roster.without_address)
+        node.id: statuses[node.id].node_keys if node.id in statuses else None
+        for node in roster.nodes
     }
 
 

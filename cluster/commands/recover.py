@@ -8,7 +8,6 @@ import typer
 from cluster.admin.api import RequestRejected
 from cluster.commands.options import Invocation
 from cluster.commands.recover_period import (
-    OLDER_RELEASE_WARNING,
     REUSE_KEYS_COMMAND,
     recover_period,
 )
@@ -170,5 +169,3 @@ def _put_under_key(call: Invocation, document: str, tenant: str) -> None:
     if not call.is_json:
         erased = f" Its earlier copy {format_list(copies)} was erased." if copies else ""
         print_stderr(f"{document} is back under its key.{erased}")
-    if copies is None:
-        call.warn(f"stele: {OLDER_RELEASE_WARNING}")

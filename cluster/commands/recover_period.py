@@ -32,10 +32,6 @@ _LABELS: Final[dict[RecoveryResult, str]] = {
     "failed": "failed",
 }
 REUSE_KEYS_COMMAND: Final = "stele config set documents.reuse_deleted_keys true"
-OLDER_RELEASE_WARNING: Final = (
-    "a node of an older release has served this request, so any copy from an earlier run without "
-    "--with-keys still exists. To erase those copies, repeat the command after the upgrade."
-)
 
 
 def recover_period(
@@ -145,7 +141,7 @@ class _Output:
         call, counts, listed = self.call, self.counts, list[str]()
         # A progress bar redirects ``sys.stdout`` to its own stream.
         write, erased_count = sys.stdout.write, 0
-        is_finished = has_copies = may_keep_copies = False
+        is_finished = has_copies = False
         if call.is_json:
             write('{"documents": [')
         try:
@@ -154,13 +150,10 @@ class _Output:
                     write(f"{',' * bool(counts)}\n{json.dumps(msgspec.to_builtins(document))}")
                 counts[document.result] += 1
                 has_copies |= document.new_id not in (None, document.id)
-                may_keep_copies |= document.is_under_key and document.erased_copies is None
                 erased_count += len(document.erased_copies or ())
                 if document.detail and len(listed) < _LISTED_MAX:
                     name = escape_control_characters(document.key or document.id)
                     listed.append(f"{name}: {document.detail}")
-            if may_keep_copies and self.selection.with_keys and not self.dry_run:
-                self.warn(OLDER_RELEASE_WARNING)
             is_finished = True
         finally:
             if call.is_json:

@@ -154,7 +154,7 @@ def set_setting(
 
 
 def _check_range(key: str, value: object, *, force: bool) -> None:
-    """Raise UsageError for a value out of range, which a node of an earlier release would store."""
+    """Raise UsageError for a value beyond its limits, or an unusual one without ``force``."""
     require_overridable(key)
     if problem := describe_range_problem(key, value, only_limits=True):
         raise UsageError(f"{problem}. Nothing was changed.")

@@ -5,7 +5,6 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import typer
-from msgspec import UNSET
 from rich.text import Text
 
 from cluster.admin import api
@@ -80,20 +79,17 @@ class HealthSnapshot(NamedTuple):
     #: The state of the load balancer, or None if it is disabled or was never started.
     load_balancer: LoadBalancerView | None
     findings: Sequence[Finding]
-    members_without_address: Sequence[str] = ()
     #: Whether the operator has selected only some nodes.
     is_subset: bool = False
 
     @property
     def key_usage(self) -> list[KeyUsage]:
-        reports = {
-            view.node.id: view.status.node_keys
-            for view in self.node_statuses
-            if view.status and view.status.node_keys is not UNSET
-        }
-        names = [view.node.id for view in self.node_statuses]
-        names += () if self.is_subset else self.members_without_address
-        return summarise_key_usage({name: reports.get(name) for name in names})
+        return summarise_key_usage(
+            {
+                view.node.id: view.status.node_keys if view.status else None
+                for view in self.node_statuses
+            }
+        )
 
     @property
     def followed_backup(self) -> FollowedBackupView | None:
@@ -162,9 +158,9 @@ def check_cluster_health(
         if call.var.helm_release and _lacks_backup(views):
             findings = [finding for finding in findings if finding.code != "no-backup"]
             findings.append(make_finding("no-backup", "documents", kind="chart"))
-        return HealthSnapshot(views, edge, findings, roster.without_address)
+        return HealthSnapshot(views, edge, findings)
     findings = diagnose_node_subset(views, [edge.problem] if edge and edge.problem else [])
-    return HealthSnapshot(views, edge, findings, roster.without_address, is_subset=True)
+    return HealthSnapshot(views, edge, findings, is_subset=True)
 
 
 def _lacks_backup(views: Sequence[NodeView]) -> bool:
@@ -263,11 +259,6 @@ def format_status(
     output += [str(describe_finding(finding, var)) for finding in problems[:_SHOWN_FINDINGS_MAX]]
     if len(problems) > _SHOWN_FINDINGS_MAX:
         output.append(f"and {format_count(len(problems) - _SHOWN_FINDINGS_MAX, 'more problem')}")
-    if newer := snapshot.members_without_address:
-        advice = "get a newer copy from the operator who changed the cluster"
-        output.append(
-            f"{var.cluster_file} has no address for member {format_list(newer)}; {advice}"
-        )
     output += _format_backup_lag(snapshot)
     output += _format_key_usage(snapshot)
     pairs = region_replication_states(views)

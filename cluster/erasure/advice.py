@@ -117,8 +117,7 @@ def _describe_remaining(receipt: Receipt) -> Iterator[str]:
     elif receipt.is_complete and receipt.remaining is None:
         yield (
             "The final search did not finish on every node, or found a quarantined copy, so "
-            "documents with a later date may remain. Repeat the erasure when all nodes are up and "
-            "run this release."
+            "documents with a later date may remain. Repeat the erasure when all nodes are up."
         )
 
 

@@ -304,7 +304,7 @@ def _fetch_settings(cluster: Cluster, nodes: Sequence[NodeSettings]) -> dict[str
     try:
         return cluster.send_to_all(routes.SETTINGS(), nodes).received
     except ClusterUnreachable:
-        # Nodes of older releases do not report their settings.
+        # The file keeps its settings, and the command's result reports the unresponsive nodes.
         return {}
 
 

@@ -19,6 +19,7 @@ from typing import Final
 
 from cluster.admin.api import NoResponse
 from cluster.admin.cluster import Cluster
+from cluster.admin.upgrade import require_neighbouring_release
 from cluster.errors import CommandError
 from cluster.local.survey import query_nodes
 from kvnode.topology.settings import LOAD_BALANCER_NAME, NodeSettings
@@ -123,6 +124,7 @@ def restart_remote_nodes(
     """Restart nodes on other hosts together, and wait until they are ready. Raises CommandError."""
     views = query_nodes(cluster, cluster.nodes_named(names))
     if down := [view.node.id for view in views if view.status is None]:
+        require_neighbouring_release(cluster, cluster.nodes_named(down))
         raise CommandError(
             f"there is no response from {format_list(down)}. Run `stele doctor`, or use "
             f"`stele restart {' '.join(down)}`"
@@ -132,10 +134,7 @@ def restart_remote_nodes(
         name = view.node.id
         report(f"restarting {name} ...")
         if isinstance(cluster.try_send(view.node, routes.RESTART()), NoResponse):
-            raise CommandError(
-                f"{name} does not respond, or runs a release that cannot restart itself. Use "
-                f"`stele restart {name}`"
-            )
+            raise CommandError(f"{name} does not respond. Use `stele restart {name}`")
         requested_at_s[name] = time.monotonic()
     for view in views:
         is_member = view.state is not NodeState.NOT_MEMBER

@@ -34,10 +34,8 @@ _BYTES_BY_ESCAPE: Final = {
 }
 #: Octal escapes are matched so that they are rejected. None of the supported tools writes them.
 _ESCAPE_PATTERN: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|0[0-7]{2}|.?)", re.DOTALL)
-# In Python 3.11.2, a possessive group keeps the position at which its last repetition failed. A
-# final alternative that never matches, (?!), resets that position.
 #: A row with at least one backslash, in which every backslash is one that ``COPY`` could write.
-_COPY_ROW_PATTERN: Final = re.compile(rb"(?:[^\\]*+\\(?:[\\0bfnrtv]|N(?![^\t\r\n]))|(?!))++[^\\]*+")
+_COPY_ROW_PATTERN: Final = re.compile(rb"(?:[^\\]*+\\(?:[\\0bfnrtv]|N(?![^\t\r\n])))++[^\\]*+")
 #: A spreadsheet would not quote a cell without a quote, separator or line break in it.
 _NEEDLESS_QUOTES_IN_TSV_PATTERN: Final = re.compile(rb'(?<![^\t])"[^"\t,;\r\n]+"(?![^\t\r\n])')
 #: A cell that only a writer of CSV quoting produces: it has a doubled quote or a line break.
@@ -46,7 +44,7 @@ _CSV_QUOTING_PATTERN: Final = re.compile(rb'(?<![^\t])"[^"\t]*(?:""|[\r\n])')
 #: another escape and no reason for the quotes.
 _REDIS_CELL_PATTERN: Final = re.compile(
     rb'(?<![^,])"(?:(?=[^"]*\\x[89a-f][0-9a-f])[ !#-~]++'
-    rb'|(?=[^"]*\\)(?:[ !#-+\--\[\]-~]|\\[\\abnrt]|\\x[0-9a-f]{2}|(?!))++)"(?![^,\r\n])'
+    rb'|(?=[^"]*\\)(?:[ !#-+\--\[\]-~]|\\[\\abnrt]|\\x[0-9a-f]{2})++)"(?![^,\r\n])'
 )
 
 
@@ -91,7 +89,7 @@ def split_escaped_row(line: bytes, separator: str) -> list[bytes]:
     if separator == "\t":
         return line.split(b"\t")
     cell_pattern = re.compile(
-        rb'(?:"((?:[^"\\]|\\.|(?!))*+)"|((?:(?!%(end)b)[^\\]|\\.|(?!))*+))(%(end)b|\Z)'
+        rb'(?:"((?:[^"\\]|\\.)*+)"|((?:(?!%(end)b)[^\\]|\\.)*+))(%(end)b|\Z)'
         % {b"end": re.escape(separator.encode())}
     )
     cells, offset = [], 0

@@ -80,10 +80,7 @@ _REJECTION_MESSAGES: Final = {
         "JSON or CSV with a new idempotency_key"
     ),
     "key-reused": "the cluster has a different document with this key; use another key",
-    "invalid-document": (
-        "the cluster rejects the document as invalid ({detail}); correct it, or upgrade the nodes "
-        "if they run an older release than this command"
-    ),
+    "invalid-document": "the cluster rejects the document as invalid ({detail}); correct it",
     "content-too-large": f"the cluster rejects the document as too large ({SIZE_LIMIT_SETTING})",
 }
 #: The messages that replace those above for a document whose key is its file's name.

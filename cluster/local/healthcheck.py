@@ -76,7 +76,7 @@ def probe(listener: Listener) -> str:
 
 def main() -> str:
     """Return why the container is unhealthy, or "" if it is healthy."""
-    directory = os.environ.get("STELE_CLUSTER") or os.environ.get("STELE_VAR") or "var"
+    directory = os.environ.get("STELE_CLUSTER") or "var"
     try:
         return probe(find_listener(Path(directory)))
     except ConfigError as error:

@@ -152,7 +152,7 @@ def initialise_nodes(
 def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
     """Have the supervisor start processes, and return them by name once they exist.
 
-    If a process is already running, for example because an older release started it, the supervisor
+    If a process is already running, for example because its supervisor was killed, the new one
     starts to supervise it. The node of ``stele serve`` is the exception, because Ctrl-C must stop
     it permanently. The processes may start even if this call is interrupted.
     """

@@ -20,7 +20,6 @@ import msgspec
 
 from cluster.admin import api
 from cluster.admin.cluster import Cluster, unreachable_error
-from cluster.errors import CommandError
 from cluster.recovery.timeline import Timeline
 from cluster.spool import Spool
 from kvnode.topology.settings import NodeSettings
@@ -52,7 +51,7 @@ class PeriodRecovery(AbstractContextManager["PeriodRecovery"]):
         #: The cluster's time at the start.
         self.now_ms = info.now_ms
         self.partitions, members = info.partitions, info.members
-        self._nodes = [node for node in cluster.addressable_nodes if node.id in members]
+        self._nodes = [node for node in cluster.nodes if node.id in members]
         #: By node, why it was not searched completely (rule 1).
         self.unsearched = dict.fromkeys(
             sorted(members.keys() - {node.id for node in self._nodes}), "its address is unknown"
@@ -127,14 +126,7 @@ class PeriodRecovery(AbstractContextManager["PeriodRecovery"]):
     def _query_nodes[Result](self, query: Callable[[NodeSettings], Result]) -> dict[str, Result]:
         """Return the responses of the nodes that have not failed so far (rule 1)."""
         received, errors = self._cluster.try_each(query, self._nodes)
-        for name, error in errors.items():
-            if isinstance(error, api.NotFound):
-                # Such a node would neither erase a recovered document in time, nor guard its key.
-                raise CommandError(
-                    f"nothing was recovered, because {name} runs an older release. Finish the "
-                    "upgrade, or recover single documents by their ids."
-                )
-            self.unsearched[name] = str(error)
+        self.unsearched |= {name: str(error) for name, error in errors.items()}
         if not received:
             raise unreachable_error(self._nodes, *errors.values())
         # A hung node would delay every range by a timeout.

@@ -16,8 +16,8 @@ DEFAULT_CLUSTER_DIRECTORY: Final = Path("var")
 #: The directory in which a secure local cluster keeps its node files.
 LOCAL_CREDENTIALS_DIRECTORY: Final = "cluster.credentials"
 OPERATOR_CREDENTIALS_FILE: Final = "operator.stele"
-#: These replace the default of ``--var``.
-_CLUSTER_ENVIRONMENT_VARIABLES: Final = ("STELE_CLUSTER", "STELE_VAR")
+#: This variable replaces the default of ``--cluster``.
+_CLUSTER_ENVIRONMENT_VARIABLE: Final = "STELE_CLUSTER"
 
 
 class LocalCommandRewriter:
@@ -30,8 +30,8 @@ class LocalCommandRewriter:
     def rewrite_command(self, words: str) -> str:
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
         command = f"{self._program or stele_executable_command()} {words.partition(' ')[2]}"
-        is_default = self._cluster_directory == DEFAULT_CLUSTER_DIRECTORY and not any(
-            map(os.environ.get, _CLUSTER_ENVIRONMENT_VARIABLES)
+        is_default = self._cluster_directory == DEFAULT_CLUSTER_DIRECTORY and not os.environ.get(
+            _CLUSTER_ENVIRONMENT_VARIABLE
         )
         if needs_cluster_option(words) and not is_default:
             command += f" --cluster {shlex.quote(str(self._cluster_directory))}"

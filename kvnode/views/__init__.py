@@ -20,6 +20,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     credentials.py  the stage of a rotation, and the tokens in use
     access_log.py   a line of the access log, and the request for its hashes
     node_keys.py    the keys that wrap a node's key files
+    releases.py     a node's version, and whether it is too old
     former_disks.py the disks that have left the cluster
 
     cluster.py      node states and replication lag, derived from all responses

@@ -32,7 +32,7 @@ class AccessLine(msgspec.Struct, frozen=True, gc=False):
     document: str = ""
     #: None if the document's subjects were unknown.
     subjects: tuple[str, ...] | None = None
-    #: The number of a node's run, on its start and stop lines. Release 0.6.0 omits it.
+    #: The number of a node's run, on its start and stop lines. Logs of 0.6.0 lack it.
     incarnation: int = 0
     is_repeat: bool = msgspec.field(name="repeat", default=False)
 

@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 from kvnode.views.pasting import advice_for_unknown_host, copy_node_file_command, ssh_command
 from kvnode.views.rejections import advice_for_rejection
+from kvnode.views.releases import OUTDATED_RELEASE_ADVICE
 from kvnode.views.templates import (
     FindingType,
     Severity,
@@ -130,8 +131,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                     "correct the clock of the node, or that of the machine that has ca.key and "
                     "then issue the file again"
                 ),
+                "release": OUTDATED_RELEASE_ADVICE,
             },
-            cause="The node and your operator file do not trust each other.",
+            cause=(
+                "The node and your operator file do not trust each other, or the node's release is "
+                "too old for this command."
+            ),
         ),
         "moved": FindingType(
             Severity.CRITICAL,
@@ -991,12 +996,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "warning": FindingType(
             Severity.WARNING,
             symptom=lambda v: format_values(v["why"]),
-            advice="check its log for details; newer releases also give advice",
-            cause=(
-                "The node runs an older release, which reports warnings without a code, or only "
-                "some nodes were queried."
-            ),
-            advice_by_kind={"subset": "run `stele doctor` to diagnose the whole cluster"},
+            advice="run `stele doctor` to diagnose the whole cluster",
+            cause="The node reports a problem, and only some nodes were queried.",
         ),
     },
     "Problems that show only across nodes": {
@@ -1235,13 +1236,13 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.NOTE,
             symptom="did not report its settings, so they were not compared with the others",
             advice="run `stele doctor` again; if this persists, upgrade the node",
-            cause="The request failed, or the node's release does not report its settings.",
+            cause="The request for its settings failed.",
         ),
         "credentials-unread": FindingType(
             Severity.NOTE,
             symptom="did not report the credentials in use, so their expiry was not checked",
             advice="run `stele doctor` again; if this persists, upgrade the node",
-            cause="The request failed, or the node's release does not report them.",
+            cause="The request failed.",
         ),
         "few-copies": FindingType(
             Severity.WARNING,
@@ -1378,8 +1379,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "install backup.key wherever backups run, or give them the option --plaintext; "
                 'to create that key, see "Changing keys" in docs/reference/backup.md'
             ),
-            cause="The latest backup ran without a key file, or with an older release. This is a "
-            "warning if an earlier backup was encrypted.",
+            cause="The latest backup ran without a key file. This is a warning if "
+            "an earlier backup was encrypted.",
             degrades_cluster=False,
         ),
         "backup-recipient": FindingType(

@@ -17,7 +17,6 @@ from enum import Enum
 from typing import Final, Protocol
 
 import msgspec
-from msgspec import UNSET
 
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.findings import Finding, Severity, make_finding
@@ -71,12 +70,7 @@ class NodeView(msgspec.Struct, frozen=True):
     @property
     def findings(self) -> list[Finding]:
         """The problems that the node has detected and reported about itself."""
-        if self.status is None:
-            return []
-        if self.status.findings is not UNSET:
-            return self.status.findings
-        # An older release reports only texts.
-        return [make_finding("warning", self.node.id, why=why) for why in self.status.warnings]
+        return self.status.findings if self.status else []
 
 
 def node_view_from_status(

@@ -64,7 +64,7 @@ class OperatorFileUse(msgspec.Struct, frozen=True):
     client: str
     generation: int
     idle_s: int
-    #: The Unix time at which the file's certificate expires; 0 from releases that do not report it.
+    #: The Unix time at which the file's certificate expires.
     expires_at_s: int = 0
     #: The time until then, by the clock of the reporting process.
     left_s: int = 0
@@ -89,12 +89,11 @@ class CredentialsView(msgspec.Struct, frozen=True):
     lagging_nodes: list[str]
     lagging_services: list[str]
     tokens: list[TokenUse]
-    #: Earlier releases do not report these.
     operator_files: list[OperatorFileUse] = []
     #: The tokens with which clients have sent requests after their expiry.
     expired_tokens: list[TokenUse] = []
-    #: The certificate under [tls] without its chain, or "". None from earlier releases.
-    client_certificate: str | None = None
+    #: The certificate under [tls] without its chain, or "".
+    client_certificate: str = ""
 
 
 class CredentialsUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

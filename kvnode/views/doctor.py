@@ -20,7 +20,6 @@ import shlex
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from math import inf
 from typing import Final
 
 from msgspec import UNSET
@@ -41,7 +40,6 @@ from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.follower import BACKUP_LAG_WARNING_S, least_lagging
 from kvnode.views.formatting import format_count
 from kvnode.views.layout import LayoutView, count_moved_replicas, max_copies_per_zone
-from kvnode.views.nodes import NodeStatus
 from kvnode.views.outages import mark_brief_outages
 from kvnode.views.rejections import classify_rejection
 
@@ -405,11 +403,10 @@ def _backup_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> It
     if not (settings.secure or is_single_copy):
         # A local cluster of several nodes is for experiments, and needs no backups.
         return
-    ages_s = [status.backup_age_s for status in statuses if status.backup_age_s is not UNSET]
-    known_s = [age_s for age_s in ages_s if isinstance(age_s, float)]
+    known_s = [status.backup_age_s for status in statuses if status.backup_age_s is not None]
     if known_s and min(known_s) >= _BACKUP_AGE_WARNING_S:
         yield make_finding("backup", "documents", for_s=min(known_s))
-    elif ages_s and not known_s and any(status.documents_estimate for status in statuses):
+    elif not known_s and any(status.documents_estimate for status in statuses):
         yield make_finding("no-backup", "documents", kind="single" if is_single_copy else "")
 
 
@@ -418,11 +415,9 @@ def _backup_encryption_findings(views: Sequence[NodeView], *, is_secure: bool) -
     statuses = [view.status for view in views if view.status]
     if dropped := sorted({key for status in statuses for key in status.dropped_backup_recipients}):
         yield make_finding("backup-recipient", "documents", names=dropped)
-    has_backup = any(isinstance(status.backup_age_s, float) for status in statuses)
-    # Nodes of older releases do not record the encryption.
-    if has_backup and all(
-        status.backup_encrypted is False and not status.backup_plaintext_intended
-        for status in statuses
+    has_backup = any(status.backup_age_s is not None for status in statuses)
+    if has_backup and not any(
+        status.backup_encrypted or status.backup_plaintext_intended for status in statuses
     ):
         if any(status.knows_an_encrypted_backup for status in statuses):
             yield make_finding("backup-unencrypted", "documents", severity=Severity.WARNING)
@@ -457,14 +452,6 @@ def _failed_handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         pairs = {pair: why for pair, why in pairs.items() if pair not in involved}
 
 
-def _disconnected_seconds_by_peer(status: NodeStatus) -> dict[str, float]:
-    """Map each peer that a node is disconnected from to the seconds since the disconnection."""
-    if status.disconnected_s_by_peer is not UNSET:
-        return status.disconnected_s_by_peer
-    # An older release reports only its own region, and no durations.
-    return {member.id: inf for member in status.members if not member.connected}
-
-
 def _disconnected_peers_by_node(views: Sequence[NodeView]) -> _DisconnectedPeers:
     """Map each running node to the running peers that it cannot reach.
 
@@ -479,16 +466,11 @@ def _disconnected_peers_by_node(views: Sequence[NodeView]) -> _DisconnectedPeers
     }
     running = set(statuses)
     for status in statuses.values():
-        known = (
-            region_of
-            if status.disconnected_s_by_peer is not UNSET
-            else [member.id for member in status.members]
-        )
-        running.update(name for name in known if name not in _disconnected_seconds_by_peer(status))
+        running.update(region_of.keys() - status.disconnected_s_by_peer.keys())
     cut = disconnected_region_pairs(views)
     disconnected: dict[str, set[str]] = {}
     for name, status in statuses.items():
-        for peer, for_s in _disconnected_seconds_by_peer(status).items():
+        for peer, for_s in status.disconnected_s_by_peer.items():
             regions = frozenset((status.region, region_of.get(peer, status.region)))
             if (
                 peer in running

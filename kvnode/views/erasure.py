@@ -101,7 +101,7 @@ class EraseRequest(DocumentSelector, forbid_unknown_fields=True, omit_defaults=T
     requested_by: str = msgspec.field(default="", name="by")
     #: From an earlier receipt, to poll that erasure instead of starting another.
     erased_at_ms: int | None = None
-    #: Erase the id even if no node has the document. Release 0.2 rejects this field.
+    #: Erase the id even if no node has the document.
     missing_ok: bool = False
     #: The generation of a key to erase, instead of its newest. A poll takes it from the receipt.
     generation: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] | None = None
@@ -160,10 +160,10 @@ class ErasureReceipt(msgspec.Struct):
     nodes: list[NodeErasureReceipt]
     #: The time up to which the latest backup is complete; None if the cluster knows of none.
     last_backup_at: str | None
-    #: What the erasure found. None in the response to a poll, and from release 0.2.
+    #: What the erasure found. None in the response to a poll.
     result: ErasureResult | None = None
     #: The key's generation that was erased, with all earlier ones. None if the document has no
-    #: key, if too few replicas could be read, or before cluster format 6.
+    #: key, or if too few replicas could be read.
     generation: int | None = None
     #: The ids of the copies that ``stele recover`` created, which are erased too.
     recovered_copies: list[str] = []
@@ -211,7 +211,7 @@ class EraseDocumentsRequest(_ErasureRequest, forbid_unknown_fields=True, omit_de
     page: Annotated[int, msgspec.Meta(ge=0, lt=PAGES_PER_ERASURE_MAX)]
     documents: Annotated[list[DocumentToErase], msgspec.Meta(max_length=DOCUMENTS_PER_PAGE_MAX)]
     #: Whether an earlier erasure is being repeated, so that a key which is not found must stay
-    #: free. Release 0.3 rejects this field.
+    #: free.
     is_replay: bool = False
 
 
@@ -232,7 +232,7 @@ class ErasedDocument(msgspec.Struct):
     other_tenants: list[str] = []
     error: str = ""
     #: The documents that a limit on the generation or the time has spared: the key's later
-    #: document, and its copies. None if a node was not checked, and from release 0.3.
+    #: document, and its copies. None if a node was not checked.
     remaining: int | None = None
     #: Whether no tombstone was stored for the key, so that this set does not rewrite its files.
     is_skipped: bool = False
@@ -252,7 +252,7 @@ class ErasedDocuments(msgspec.Struct):
 
 class _OrderRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
     #: Respond before the cutoff has passed, so that several orders can share one wait. The caller
-    #: must then wait for the response's ``wait_s``. Release 0.3 rejects this field.
+    #: must then wait for the response's ``wait_s``.
     no_wait: bool = False
 
 

@@ -1,7 +1,7 @@
 """Combines the nodes' reports into the state of each node key, and derives their findings.
 
 Invariant: a key is unused only if every node has confirmed that. A node confirms nothing if it does
-not respond, runs an older release, or does not know the state of all its pages.
+not respond, or does not know the state of all its pages.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -54,7 +54,7 @@ class RegionLayout(msgspec.Struct, frozen=True):
     #: Replicas that are yet to be moved.
     moves_left: int
     members: list[MemberPartitionCounts]
-    #: The replication factor in effect, and at the end of the change. Release 0.2 reports neither.
+    #: The replication factor in effect, and at the end of the change.
     copies: int = 0
     target_copies: int = 0
 
@@ -77,8 +77,7 @@ class StagedChanges(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     add: tuple[NodeSettings, ...] = ()
     remove: tuple[NodeId, ...] = ()
     weights: dict[NodeId, float] = {}
-    #: Raises the replication factor in the same change, as far as there are nodes for it. It is
-    #: left out unless it is set, because earlier releases reject it.
+    #: Raises the replication factor in the same change, as far as there are nodes for it.
     copies_up_to: Annotated[int, msgspec.Meta(ge=1, le=COPIES_MAX)] | msgspec.UnsetType = (
         msgspec.UNSET
     )

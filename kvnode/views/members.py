@@ -49,8 +49,6 @@ class Roster(msgspec.Struct, frozen=True):
     #: The nodes whose address was registered in the cluster.
     registered: frozenset[str] = frozenset()
     staged: frozenset[str] = frozenset()
-    #: Members that are missing from ``nodes``, because older releases do not report all addresses.
-    without_address: tuple[str, ...] = ()
     gone_regions: tuple[str, ...] = ()
 
     @property
@@ -100,7 +98,6 @@ def build_roster(in_file: Sequence[NodeSettings], views: Sequence[ClusterView]) 
         ),
         frozenset(registered),
         frozenset(staged),
-        tuple(name for name in current if name not in nodes),
         gone,
     )
 

@@ -1,7 +1,7 @@
 """The responses of a node's admin API, as typed values.
 
 A field's JSON key is its name, unless ``msgspec.field(name=...)`` sets another key. The keys are
-public and never change. A response from an older node may lack a field, which then has its default.
+public and never change. A new field needs a default, because the last release's nodes omit it.
 """
 
 from collections.abc import Sequence
@@ -28,8 +28,7 @@ DOWNTIME_REPORT_THRESHOLD_S: Final = 3_600.0
 HOST_LENGTH_MAX: Final = 253
 #: If a node's health check has this header, Envoy uses the node only as a last resort.
 ENVOY_DEGRADED_HEADER: Final = "x-envoy-degraded"
-#: A node returns 200 here if it is ready, and its disk can store writes. Nodes of release 0.7 treat
-#: this path like ``/readyz``.
+#: A node returns 200 here if it is ready, and its disk can store writes.
 WRITABLE_HEALTH_CHECK_PATH: Final = "/readyz?writable"
 
 #: The start of the reason for which a node of a returning region is not ready.
@@ -170,7 +169,7 @@ class RegionLinkView(msgspec.Struct):
     shipped_bytes: int = 0
 
 
-class NodeStatus(msgspec.Struct):
+class NodeStatus(msgspec.Struct, kw_only=True):
     """Response to ``GET /admin/status``."""
 
     node: str
@@ -194,7 +193,7 @@ class NodeStatus(msgspec.Struct):
     warnings: list[str] = []
     #: By node id, the reason why the handshake with a reachable peer fails.
     handshake_failures: dict[str, str] = msgspec.field(default_factory=dict, name="refused")
-    #: The code of each of these rejections (``kvnode.views.rejections``). Older releases omit it.
+    #: The code of each of these rejections (``kvnode.views.rejections``).
     handshake_failure_codes: dict[str, str] = msgspec.field(
         default_factory=dict, name="refused_codes"
     )
@@ -218,10 +217,10 @@ class NodeStatus(msgspec.Struct):
     #: of date. 0 if they were not copied, or if they have since been confirmed as current.
     copied_files_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
     capacity: ClientCapacityView | None = None
-    #: The age of the latest complete backup; None if none is known. Older releases omit it.
-    backup_age_s: float | UnsetType | None = UNSET
-    #: Whether that backup is known to be encrypted. Older releases omit it.
-    backup_encrypted: bool | UnsetType = UNSET
+    #: The age of the latest complete backup; None if none is known.
+    backup_age_s: float | None
+    #: Whether that backup is known to be encrypted.
+    backup_encrypted: bool
     #: Whether that backup was taken with ``--plaintext``.
     backup_plaintext_intended: bool = False
     knows_an_encrypted_backup: bool = False
@@ -230,7 +229,7 @@ class NodeStatus(msgspec.Struct):
     #: The locations of the backups in which a command has found damage.
     damaged_backups: list[str] = []
     followed_backup: FollowedBackupView = msgspec.field(default_factory=FollowedBackupView)
-    #: The replication factor that is in effect; 0 from releases that use the file's.
+    #: The replication factor that is in effect.
     copies: int = 0
     #: The replication factor of a backup that was restored into fewer copies, or else 0.
     restored_copies: int = 0
@@ -243,21 +242,19 @@ class NodeStatus(msgspec.Struct):
     uses_native_core: bool = msgspec.field(default=False, name="compiled")
     #: Why the native core is missing, and how to build it; empty if it is in use.
     native_core_problem: str = msgspec.field(default="", name="without_core")
-    #: The problems that the node has detected. Older releases report only ``warnings``.
-    findings: list[Finding] | UnsetType = UNSET
+    #: The problems that the node has detected.
+    findings: list[Finding]
     #: Partitions that the node does not serve until they are rebuilt.
     fenced_partitions: list[int] = msgspec.field(default_factory=list, name="fenced")
-    #: Those of them in which the node has missed no purge of tombstones. Older releases omit it.
+    #: Those of them in which the node has missed no purge of tombstones.
     fenced_with_all_purges: list[int] = []
     #: The number of partitions whose reads the node confirms with a peer, because it may have
     #: missed writes.
     catching_up_partitions: int = 0
     #: By node id, the seconds since the connection to a peer in any region was lost.
-    disconnected_s_by_peer: dict[str, float] | UnsetType = msgspec.field(
-        default=UNSET, name="apart"
-    )
-    #: The keys that wrap the node's key files. Releases before 0.6 omit them.
-    node_keys: NodeKeysView | UnsetType = UNSET
+    disconnected_s_by_peer: dict[str, float] = msgspec.field(name="apart")
+    #: The keys that wrap the node's key files.
+    node_keys: NodeKeysView
 
 
 class HintedHandoffView(msgspec.Struct):
@@ -341,7 +338,7 @@ class RecordLifecycleView(msgspec.Struct):
     #: The progress of anti-entropy repair, by peer.
     repair_progress_by_peer: dict[str, RepairProgress] = msgspec.field(name="comparisons")
     #: The numbers of ``corrupt``, ``healed`` and ``quarantined`` records, the completed ``passes``
-    #: over all records, and the ``progress`` of the current pass. Older releases omit the third.
+    #: over all records, and the ``progress`` of the current pass.
     scrub: dict[str, float]
     uptime_s: float = msgspec.field(name="up_s")
     #: All records on this disk, tombstones included.
@@ -525,7 +522,7 @@ class NodeStatusSnapshot(msgspec.Struct, frozen=True):
     traces: list[TraceView]
     #: The events after the id in the request's ``after`` parameter.
     events: list[LogLine]
-    #: The history steps after the request's ``step`` parameter. Older releases send none.
+    #: The history steps after the request's ``step`` parameter.
     steps: list[TrafficSample] = []
 
 

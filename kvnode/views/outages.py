@@ -7,7 +7,6 @@ replica or replacing a node cannot be undone, so the doctor names those steps on
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvnode.views.cluster import NodeView
@@ -44,9 +43,7 @@ def _outage_s(missing: Collection[str], views: Sequence[NodeView]) -> float:
     reports = [
         view.status.disconnected_s_by_peer
         for view in views
-        if view.status
-        and view.node.id not in missing
-        and view.status.disconnected_s_by_peer is not UNSET
+        if view.status and view.node.id not in missing
     ]
     return max(
         min((report[name] for report in reports if name in report), default=0.0) for name in missing

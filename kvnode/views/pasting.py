@@ -31,7 +31,7 @@ _CLUSTER_OPTION_PATTERN: Final = re.compile(r"--var|--cluster")
 #: The commands that have no option ``--cluster``.
 COMMANDS_WITHOUT_CLUSTER: Final = (
     *("capacity", "cluster new", "config check", "prometheus backup", "run", "unit"),
-    *("upgrade migrate", "node-keys create", "node-keys add", "install"),
+    *("node-keys create", "node-keys add", "install"),
 )
 
 #: The commands that start or stop all nodes.

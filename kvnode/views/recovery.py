@@ -91,7 +91,7 @@ class DocumentRecovery(msgspec.Struct, frozen=True):
     #: Why the document was not recovered.
     detail: str = ""
     #: The earlier copies of a document that returns under its key, which are erased. None for any
-    #: other document, from release 0.8, and in a dry run that could not read them.
+    #: other document, and in a dry run that could not read them.
     erased_copies: list[str] | None = None
 
     @property

@@ -86,7 +86,8 @@ ADVICE_BY_REJECTION: Final[Mapping[HandshakeRejection, str]] = {
         f"other nodes{_OR_NODE_FILE}"
     ),
     HandshakeRejection.PROTOCOL_VERSION: (
-        "the releases are too far apart; upgrade the older one, a release at a time"
+        "the releases are too far apart; upgrade the older one a release at a time, or stop all "
+        "nodes and upgrade them together"
     ),
     HandshakeRejection.CLUSTER_FORMAT: (
         "upgrade it, because the cluster was finalized at a newer format; see docs/operate.md"

@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from kvnode.topology.formats import UpgradeView
+from kvnode.views.releases import Release
 
 
 class _LazyViews:
@@ -143,6 +144,8 @@ BRIEF: Final = {"brief": ""}
 # State
 #: Needs no credentials, so a response does not show that the node accepts the operator.
 READINESS = AdminRoute("GET", "/readyz", lambda: nodes.Readiness)
+#: Every release has this route, so it identifies a node that is too old for the others.
+VERSION = AdminRoute("GET", "/version", lambda: Release)
 SNAPSHOT = AdminRoute("GET", "/ui/glance", lambda: nodes.NodeStatusSnapshot)
 CLUSTER = _get("cluster", lambda: members.ClusterView)
 STATUS = _get("status", lambda: nodes.NodeStatus)

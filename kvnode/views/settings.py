@@ -48,7 +48,6 @@ class SettingsView(msgspec.Struct, frozen=True):
 
     #: The values in the node's file, by table and name.
     tables: dict[str, dict[str, Any]]
-    #: Empty for a node of release 0.2, which uses only its file.
     settings: dict[str, SettingView] = {}
 
     @property

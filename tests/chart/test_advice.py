@@ -63,7 +63,7 @@ def stele(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("STELE_CLUSTER", str(tmp_path / "operator.stele"))
     monkeypatch.setenv("STELE_HELM_RELEASE", "prod/docs")
     monkeypatch.setenv("STELE_HELM_BACKUP", "own")
-    info = BackupClusterInfo("docs-0", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "new", 1000, None, 2)
+    info = BackupClusterInfo("docs-0", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "new", 1000, [], 2)
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SETTINGS)
     monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
 

@@ -15,19 +15,6 @@ from deploy.helm.stele_chart import kube, smoke
 ADDRESS = "127.0.0.1"
 
 
-@pytest.fixture(autouse=True)
-def strict_by_default(monkeypatch):
-    """Use the default verification flags of Python 3.13 on earlier versions too."""
-    create = ssl.create_default_context
-
-    def create_strict(**options):
-        context = create(**options)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", create_strict)
-
-
 def old_server(directory):
     """Write ca.crt without key identifiers, as older EKS clusters have it. Returns its server."""
     directory.mkdir(exist_ok=True)

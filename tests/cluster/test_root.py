@@ -77,7 +77,6 @@ ARGUMENTS = {
     "token renew": ("token",),
     "top": ("--once --interval 0.1",),
     "trust": ("a1 --yes",),
-    "upgrade migrate": ("{var}/cluster.credentials/a1.stele --directory {var}/nodes",),
 }
 #: These take no cluster. The installer has its own tests, and changes the host.
 UNRELATED = {"capacity", "install", "unit"}

@@ -227,7 +227,7 @@ def test_node_survives_the_slips_of_a_first_container(served, monkeypatch):
     config.write_text(f"{correct}[storage]\nballast_bytes = 0\n")
     assert "different settings" in served.rejection(*options)
 
-    monkeypatch.setenv("STELE_VAR", str(served.root / "var"))
+    monkeypatch.setenv("STELE_CLUSTER", str(served.root / "var"))
     assert "no node responds" in healthcheck.main()
     # This is what fsGroup does.
     subprocess.run(["chmod", "-R", "g+rwX", served.root / "var"], check=True)

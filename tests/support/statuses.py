@@ -1,6 +1,7 @@
 """Builds the status reports and snapshots that nodes give to operators."""
 
 from kvnode.views import nodes
+from kvnode.views.node_keys import NodeKeysView
 from kvnode.views.nodes import NodeStatus, RingSummary, StorageState
 from kvnode.views.rates import Traffic
 
@@ -16,6 +17,11 @@ def status_of(node, **said):
         "members": [],
         "hints": {},
         "storage": StorageState(1 << 40, disk_low=False),
+        "backup_age_s": None,
+        "backup_encrypted": False,
+        "findings": [],
+        "disconnected_s_by_peer": {},
+        "node_keys": NodeKeysView(True, [], 0, True),
     }
     return NodeStatus(node=node.id, region=node.region, zone=node.zone, **well | said)
 

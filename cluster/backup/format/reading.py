@@ -16,7 +16,6 @@ import tarfile
 import zlib
 from collections.abc import Iterator, Mapping
 from compression import zstd
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 from io import BufferedReader
 from itertools import chain, groupby
@@ -27,7 +26,6 @@ from typing import Final
 
 import msgspec
 
-from cluster.backup.format.frames import ZSTD_MAGIC
 from cluster.backup.format.manifest import (
     MANIFEST_FILE,
     BackupFile,
@@ -260,13 +258,8 @@ def unpack_tar_backup(
     The stream may be compressed, and the backup may be in a subdirectory. Raises BackupError.
     """
     storage, directories = UnpackedStorage(location, keys), set[PurePosixPath]()
-    # The module ``tarfile`` recognises zstd only from Python 3.14 on.
-    packed = stream.peek(len(ZSTD_MAGIC)).startswith(ZSTD_MAGIC)
     try:
-        with (
-            zstd.ZstdFile(stream) if packed else nullcontext(stream) as unpacked,
-            tarfile.open(fileobj=unpacked, mode="r|*") as members,
-        ):
+        with tarfile.open(fileobj=stream, mode="r|*") as members:
             for member in members:
                 # Backups contain nothing but regular files.
                 path = _member_path(member)

@@ -7,6 +7,7 @@ for a document that it has lost, and a run may not reach the replicas that have 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from itertools import batched
 from math import inf
 
 from cluster.backup.format.generations import CLOCK_SKEW_ALLOWANCE_MS
@@ -122,8 +123,7 @@ def build_scope(
     cluster_id = bytes.fromhex(cluster_info.cluster_id)
     limits: dict[str, list[tuple[float, int]]] = {}
     for tenant, items in documents.items():
-        for start in range(0, len(items), STORED_IDS_PER_REQUEST_MAX):
-            page = items[start : start + STORED_IDS_PER_REQUEST_MAX]
+        for page in batched(items, STORED_IDS_PER_REQUEST_MAX, strict=False):
             ids = [_client_id(cluster_id, item) for item in page]
             if tenant:
                 ids = fetch_stored_names(StoredNamesRequest(tenant, ids)).ids

@@ -68,7 +68,7 @@ class BackupClient(AbstractContextManager["BackupClient"]):
 
     def refresh(self) -> None:
         """Fetch ``cluster_info`` again, and forget earlier errors. Raises ClusterUnreachable."""
-        cluster, nodes = self._cluster, self._cluster.addressable_nodes
+        cluster, nodes = self._cluster, self._cluster.nodes
         self._nodes = {node.id: node for node in nodes}
         sampled = {node.id for node in discovery.sample(nodes)}
 
@@ -81,7 +81,6 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             *(info.token_and_quota_entries for info in responses.received.values())
         )
         reports = responses.received.values()
-        backup_times = [info.last_backup_s for info in reports if info.last_backup_s is not None]
         #: The cluster's identity, limits and time.
         self.cluster_info = replace(
             with_common_time(next(iter(reports)), reports),
@@ -89,7 +88,7 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             configuration=common_configuration(reports),
             knows_a_backup=any(info.knows_a_backup for info in reports),
             awaits_follower=any(info.awaits_follower for info in reports),
-            last_backup_s=max(backup_times, default=None),
+            last_backup_s=max(info.last_backup_s for info in reports),
             knows_an_encrypted_backup=any(info.knows_an_encrypted_backup for info in reports),
             cluster_format=max(info.cluster_format for info in reports),
             record_version=max(info.record_version for info in reports),

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from math import inf
 
-from cluster.admin.api import NotFound
 from cluster.backup.nodes.client import BackupClient, NodeFailed, available_members
 from cluster.backup.storage.backends import BackupError
 from kvnode.views import routes
@@ -46,7 +45,6 @@ class MarkedNodes:
         marks = await self._try_each(
             available_members(client), lambda node: client.call(node, request)
         )
-        # This also clears the errors of nodes that only lack the route.
         client.refresh()
         members = client.cluster_info.members
         self._marks = {node: mark for node, mark in marks.items() if node in members}
@@ -181,9 +179,7 @@ class MarkedNodes:
             try:
                 responses[node] = await send(node)
             except NodeFailed as error:
-                is_old = isinstance(error.__cause__, NotFound)
-                reason = "its release supports no follower; upgrade it" if is_old else str(error)
-                self._errors[node] = reason
+                self._errors[node] = str(error)
 
         # A node that has timed out would delay each further request again.
         failed = self.client.errors_by_node

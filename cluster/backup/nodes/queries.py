@@ -7,6 +7,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import batched
 from typing import Final
 
 from msgspec.structs import replace
@@ -104,14 +105,9 @@ class PartitionQueries:
                             hinted[node] += rows
         return hinted
 
-    async def fetch_trees_again(self, node: str, partitions: list[int]) -> list[MerkleTreeDigests]:
-        request = MerkleTreesRequest(partitions, include_leaves=True)
-        return (await self._nodes.query(node, request, MerkleTreesResponse)).trees
-
-    async def fetch_changed_keys(self, node: str, partitions: list[int]) -> list[bytes] | None:
-        """Return the keys that have changed since ``fetch_trees``, or None from release 0.6."""
-        if not (watch := self._watch_by_node[node]):
-            return None
+    async def fetch_changed_keys(self, node: str, partitions: list[int]) -> list[bytes]:
+        """Return the keys that have changed since ``fetch_trees``, in partitions that it read."""
+        watch = self._watch_by_node[node]
         changed = await self._nodes.query(node, ChangedKeysRequest(watch, partitions), ChangedKeys)
         if changed.ids is None:
             raise NodeFailed("it restarted, stopped serving, or had too many changes of keys")
@@ -164,5 +160,4 @@ class PartitionQueries:
 
 def split_for_requests(ranges: list[MerkleTreeRange]) -> Iterator[list[MerkleTreeRange]]:
     """Split tree ranges into lists that each fit into one request."""
-    for start in range(0, len(ranges), _RANGES_PER_REQUEST_MAX):
-        yield ranges[start : start + _RANGES_PER_REQUEST_MAX]
+    return map(list, batched(ranges, _RANGES_PER_REQUEST_MAX, strict=False))

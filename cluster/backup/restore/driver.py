@@ -16,6 +16,7 @@ Rules
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from itertools import batched
 from typing import Final
 
 import msgspec
@@ -145,8 +146,7 @@ def restore(cluster: Cluster, backup: Backup, options: RestoreOptions, output: R
     restored = Restored(counts, configuration, losses, has_access, losses_of(backup))
     if options.is_unattended:
         _require_ready_to_serve(restored)
-    # Release 0.6 reports no format, and knows no follower.
-    if restored.is_whole and info.cluster_format and not options.is_rehearsal:
+    if restored.is_whole and not options.is_rehearsal:
         if options.is_unattended:
             require_unchanged(backup.storage, manifest)
         _let_follower_resume(cluster, options.claim(manifest), options)
@@ -170,8 +170,7 @@ def check_restorable(backup: Backup, options: RestoreOptions) -> Backup:
 def check_record_version_supported(cluster_info: BackupClusterInfo, record_version: int) -> None:
     """Raise CommandError if the cluster cannot store records of version ``record_version``.
 
-    The command must check this before it sends any record. Nodes of older releases do not reject a
-    record that is too new, but silently drop its unknown fields.
+    The command must check this before it sends any record, or the restore could stop halfway.
     """
     if record_version > cluster_info.record_version:
         raise CommandError(
@@ -207,15 +206,13 @@ def _restore_revocations_and_quotas(
                 "quotas. Set them again with `stele token revoke` and `stele tenant limit`."
             )
         return True
-    for start in range(0, len(access), RESTORE_TOKEN_QUOTA_ENTRIES_MAX):
-        entries = access[start : start + RESTORE_TOKEN_QUOTA_ENTRIES_MAX]
+    for entries in map(list, batched(access, RESTORE_TOKEN_QUOTA_ENTRIES_MAX, strict=False)):
         try:
             cluster.send_to_any(routes.RESTORE_ACCESS(body=entries))
         except (RequestRejected, ClusterUnreachable) as error:
             output.warn(
                 "stele: cannot restore token revocations and tenant quotas "
-                f"({str(error).rstrip('.')}). If the nodes run an older release than this "
-                "command, upgrade them and restore again."
+                f"({str(error).rstrip('.')}). Fix that, and restore again."
             )
             return False
     return True

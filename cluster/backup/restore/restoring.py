@@ -36,8 +36,7 @@ from kvnode.views.backup import (
     RestoreResult,
 )
 
-#: The size limit for a batch's JSON. A larger document is sent in a batch of its own. Nodes of
-#: older releases accept requests of up to 1 MiB.
+#: The size limit for a batch's JSON. A larger document is sent in a batch of its own.
 _BATCH_BYTES_MAX: Final = 256 * 1024
 #: Batches in flight per node. The next batch is read while the previous one is being synced.
 _BATCHES_IN_FLIGHT_PER_NODE: Final = 2

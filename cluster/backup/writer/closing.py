@@ -83,7 +83,7 @@ def lacks_revocation(manifest: Manifest, info: BackupClusterInfo) -> bool:
     """Return whether a cluster may accept a token that its backup knows to be revoked."""
     if describe_invalid_access(manifest):
         return False
-    stored, now_s = dict(info.token_and_quota_entries or ()), info.latest_possible_now_ms / 1000
+    stored, now_s = dict(info.token_and_quota_entries), info.latest_possible_now_ms / 1000
     return any(
         key.startswith(REVOCATION.prefix)
         and value > stored.get(key, b"")

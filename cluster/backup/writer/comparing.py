@@ -50,8 +50,7 @@ Rules for keys
 9. A sweep, a put or a delete can move a key's record out of a tree range before the run reads that
    range, any number of times. So each node collects the keys that change after it has sent its
    trees, and the run fetches them by id. It adds any document whose delete was not durable yet. A
-   node that cannot name them all does not count as read. Release 0.6 collects none, so its changed
-   ranges are searched once more instead.
+   node that cannot name them all does not count as read.
 10. A cluster that has lost a key's tombstone accepts a new document of the same generation. A
     restore leaves that document alone, so it replaces the tombstone in the backup.
 
@@ -386,28 +385,7 @@ class BackupComparison:
     ) -> None:
         """Add the keys that have changed since a node sent ``trees``. Raises NodeFailed."""
         ids = await self._queries.fetch_changed_keys(node, [tree.partition for tree in trees])
-        if ids is None:
-            await self._search_changed_ranges(node, trees)
-        else:
-            await self._back_up_newest_records(node, ids)
-
-    async def _search_changed_ranges(self, node: str, trees: Sequence[MerkleTreeDigests]) -> None:
-        """Add the later generations in ranges that differ from ``trees``. Raises NodeFailed."""
-        later = await self._queries.fetch_trees_again(node, [tree.partition for tree in trees])
-        changed: list[MerkleTreeRange] = []
-        for tree, current in zip(trees, later, strict=True):
-            if current == tree:
-                continue
-            if not current.is_serving:
-                raise NodeFailed("it stopped serving a partition during the backup")
-            before, ours = self.working.digests_of_tree(tree), self.working.digests[tree.partition]
-            changed += [
-                MerkleTreeRange(tree.partition, family, number)
-                for family, digests in enumerate(self.working.digests_of_tree(current))
-                for number, digest in digests.items()
-                if digest not in (before[family].get(number), ours[family].get(number))
-            ]
-        await self._back_up_later_generations(node, changed)
+        await self._back_up_newest_records(node, ids)
 
     async def _back_up_later_generations(
         self, node: str, tree_ranges: list[MerkleTreeRange]

@@ -150,7 +150,7 @@ def find_damaged_files(storage: Storage, manifest: Manifest) -> set[str]:
 def _has_seen_last_update(manifest: Manifest, info: BackupClusterInfo) -> bool:
     """Apply rule 3. The callers compare the commit number."""
     is_followed = manifest.following is not None and manifest.following.commit > 0
-    return is_followed or (info.last_backup_s or 0) >= manifest.complete_to_ms // 1000
+    return is_followed or info.last_backup_s >= manifest.complete_to_ms // 1000
 
 
 def _discard(_partition: int, _line: bytes) -> None:

@@ -92,7 +92,7 @@ async def take_backup(
         new.verdict,
         clean_up,
         new.verdict.is_behind and has_other_configuration(target.manifest, info),
-        expects_encryption=bool(info.secure) or info.knows_an_encrypted_backup,
+        expects_encryption=info.secure or info.knows_an_encrypted_backup,
     )
 
 

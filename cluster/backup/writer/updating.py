@@ -26,6 +26,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from itertools import batched
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -192,7 +193,7 @@ class NewLayer:
         write: Callable[[_Group], None],
     ) -> None:
         """Apply rule 2."""
-        waiting = deque(partitions[at : at + size] for at in range(0, len(partitions), size))
+        waiting = deque(batched(partitions, size, strict=False))
         running: deque[asyncio.Task[_Group]] = deque()
         try:
             while waiting or running:
@@ -232,7 +233,7 @@ def with_cluster_state(
         cluster_format=max(before.cluster_format, info.cluster_format),
         retention_ms=max(before.retention_ms, info.retention_ms),
         dropped_recipients=_list_dropped_recipients(before, keys),
-        access=merge_token_and_quota_entries(before.access, info.token_and_quota_entries),
+        access=merge_token_and_quota_entries(before.access or (), info.token_and_quota_entries),
         configuration=before.configuration or info.configuration,
         secure=before.secure or info.secure,
         rotations=max(before.rotations, info.rotations),

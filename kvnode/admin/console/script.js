@@ -314,8 +314,7 @@ const subjectActions = {
     const page = JSON.parse(response.text);
     cursor = page.cursor;
     element("next-page").hidden = !cursor;
-    // A node of an earlier release lists no secrets.
-    const secrets = page.secrets ?? [];
+    const { secrets } = page;
     showBody(JSON.stringify([...page.documents.map(abbreviated), ...secrets], null, 2));
     const isDoubtful = !cursor && !page.complete;
     const end = isDoubtful ? "Some replicas were not searched" : "All replicas were searched";

@@ -13,7 +13,6 @@ from cluster.admin.cluster import ClusterDenied, ClusterUnreachable
 from cluster.admin.settings import fetch_settings
 from cluster.commands.wiped import fetch_former_disks
 from cluster.directory import ClusterDirectory
-from cluster.errors import CommandError
 from cluster.hosts.restart import find_needed_peers
 from cluster.planner import plan_cluster
 from kvnode.config.overrides import with_values
@@ -90,13 +89,6 @@ def test_only_a_registered_address_replaces_the_files_and_not_that_of_a_ready_no
         for views in ([peer], [registering], [registering, replace(registering, node="a2")])
     ]
     assert hosts == ["127.0.0.1", "127.0.0.9", "127.0.0.1"]
-
-
-def test_a_member_without_an_address_is_not_overlooked(monkeypatch):
-    cluster = connect(monkeypatch, ["a1"], [view_of("a1", ["a1", "a2"], nodes=[])])
-    assert cluster.send_to_any(routes.RING()) == "a1"
-    with pytest.raises(CommandError, match="no address for member a2"):
-        cluster.send_to_all(routes.RING())
 
 
 def test_a_live_display_follows_the_members_after_its_first_contact_has_gone(monkeypatch):

@@ -240,7 +240,7 @@ def test_restore_warns_that_an_old_backup_has_no_revocations(tmp_path, capsys, b
 def test_restore_sends_documents_even_if_nodes_reject_revocations(
     tmp_path, capsys, brought, monkeypatch, refusal
 ):
-    """Nodes of an older release return 404. The exit code reports the incomplete restore."""
+    """The exit code reports the incomplete restore."""
     answer = api.send
 
     def first_answer(node, ask):
@@ -252,7 +252,7 @@ def test_restore_sends_documents_even_if_nodes_reject_revocations(
     backup = backup_with(tmp_path, access=[(b"tshop", bytes(8))])
     out, err = stele(capsys, "restore", str(backup), exit_code=1)
     assert "1  documents restored" in out
-    assert "upgrade them and restore again" in err
+    assert "Fix that, and restore again" in err
 
 
 @pytest.mark.parametrize("filename", [None, "/backup/stele/manifest.json.new"])

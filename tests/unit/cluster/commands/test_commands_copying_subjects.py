@@ -121,7 +121,7 @@ def test_copy_with_ids_stops_if_subjects_would_not_match(
         arguments = ["load", str(tmp_path / "a.jsonl"), "--with-ids", "--max-bytes", "2048"]
     info = replace(
         BackupClusterInfo(
-            "a1", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "old", 9, None, 3, cluster_format=NEWEST_FORMAT
+            "a1", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "old", 9, [], 3, cluster_format=NEWEST_FORMAT
         ),
         **changes,
     )

@@ -307,7 +307,7 @@ class TestWithIds:
     @pytest.fixture
     def load(self, capsys, monkeypatch):
         def run(file, cluster_id, secret_id, *options, exit_code=0):
-            info = BackupClusterInfo("a1", "a", cluster_id, 16, 1, 2, 0, {}, secret_id, 1, None, 2)
+            info = BackupClusterInfo("a1", "a", cluster_id, 16, 1, 2, 0, {}, secret_id, 1, [], 2)
             monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
             arguments = "--with-ids", str(file), "--max-bytes", "2048", "-o", "json", *options
             out, err = stele(capsys, "load", *arguments, exit_code=exit_code)

@@ -1,7 +1,6 @@
 """Multi-host clusters: the commands, the files that they generate, and what each host runs."""
 
 import json
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -36,9 +35,10 @@ from kvnode.config.writing import create_secret
 from kvnode.errors import ConfigError
 from kvnode.security.authority import certificate_hosts, certificate_subject
 from kvnode.security.identity import ANY_IPV4
+from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
-from kvnode.views.layout import MemberPartitionCounts, RegionLayout
-from kvnode.views.nodes import NodeAddress, TokensAndQuotasView
+from kvnode.views.members import ClusterView, RegionMembers
+from kvnode.views.nodes import TokensAndQuotasView
 from kvnode.views.settings import SettingsView
 from tests.support.admin import fake_admin_api
 from tests.support.commands import stele
@@ -444,25 +444,20 @@ def test_rewriting_node_files_skips_those_of_other_clusters(prod, tmp_path):
 def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys):
     """``stele status`` learns the changes from a node, and a second run changes nothing."""
     ports = {"http_port": 8000, "rpc_port": 9000, "ops_port": 10000}
-    told = {"a2": NodeAddress("10.0.0.9", **ports), "a4": NodeAddress("10.0.0.4", **ports)}
-    told["gone"] = told["a4"]
-    shares = [MemberPartitionCounts(name, "z1", 1.0, 64, 64) for name in ("a1", "a2", "a3", "a4")]
-    region = RegionLayout("a", 2, "stable", "", 0, shares)
-    told["b4"] = told["a4"]
-    lost = RegionLayout("b", 2, "stable", "", 0, [MemberPartitionCounts("b4", "z1", 1.0, 64, 64)])
-    layout = SimpleNamespace(regions={"a": region, "b": lost}, staged=SimpleNamespace(add=()))
-    # Region b was declared gone and removed from the file.
-    status = SimpleNamespace(node="a1", ready=True, layout=layout, gone_regions=["b"])
-    responses = {routes.STATUS: status, routes.TOKENS: TokensAndQuotasView(addresses=told)}
+    hosts = {"a2": "10.0.0.9", "a4": "10.0.0.4", "b4": "10.0.0.4"}
+    told = [
+        NodeSettings(id=name, region=name[0], zone="z1", host=host, **ports)
+        for name, host in hosts.items()
+    ]
+    regions = {"a": RegionMembers(2, ["a1", "a2", "a3", "a4"]), "b": RegionMembers(2, ["b4"])}
 
-    def as_release_0_3(node, request, *_):
+    def send(node, *_):
         if node.id != "a1":
             raise NoResponse("Connection refused")
-        if request.route not in responses:
-            raise api.NotFound
-        return responses[request.route]
+        # Region b was declared gone and removed from the file.
+        return ClusterView("a1", True, regions, told, [*hosts], gone_regions=["b"])
 
-    monkeypatch.setattr(api, "send", as_release_0_3)
+    monkeypatch.setattr(api, "send", send)
     monkeypatch.setattr(members, "_fetch_settings", lambda *_: {})
     members.sync_config_files_from_nodes(Cluster(prod), create_console())
     assert "a2 is at 10.0.0.9, a4 is at 10.0.0.4" in " ".join(capsys.readouterr().out.split())

@@ -36,7 +36,7 @@ def test_stored_keys_depend_on_the_secret_and_stay_the_same(target, tmp_path):
     file = write_lines(tmp_path / "a.jsonl", *_RECORDS, _RECORDS[0])
     first = target.load(file, "--keep-equal")
     keys = [stored["idempotency_key"] for stored in first["stored"]]
-    assert (counts(first), len({*keys}), first["guessable_ids"]) == ((5, 0, 0), 5, 0)
+    assert (counts(first), len({*keys})) == ((5, 0, 0), 5)
     assert [target.get(key).id for key in keys] == [stored["id"] for stored in first["stored"]]
     assert _SHA_256[:16] not in json.dumps(first)
     # Each tenant of ``target`` has a server, and so a secret, of its own.

@@ -309,7 +309,6 @@ def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
     monkeypatch.setattr(processes, "stop", lambda _, names, *__: stopped.extend(names))
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SimpleNamespace(node=[]))
     monkeypatch.setattr(launch, "_check_and_prepare_start", lambda *_: None)
-    monkeypatch.setattr(launch, "migrate_if_all_stopped", lambda *_: None)
     monkeypatch.setattr(startup, "start", fail)
     with (
         pytest.raises(CommandError, match="no room"),

@@ -4,7 +4,6 @@ import re
 from types import SimpleNamespace
 
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.planner import plan_cluster
@@ -197,18 +196,17 @@ def test_nothing_irreversible_is_advised_during_a_brief_outage(outage_s):
 @pytest.mark.parametrize(
     ("ages_s", "code"),
     [
-        ([UNSET, UNSET, UNSET], []),
-        ([None, UNSET, None], ["no-backup"]),
+        ([None, None, None], ["no-backup"]),
         ([None, 90_000.0, 1e6], []),
-        ([None, 1e6, UNSET], ["backup"]),
+        ([None, 1e6, None], ["backup"]),
     ],
-    ids=["older releases", "none", "in time", "old"],
+    ids=["none", "in time", "old"],
 )
 def test_outdated_backup_is_reported_only_in_a_secure_cluster(ages_s, code):
     """Regression: backups stopped unnoticed. A single-host cluster is only for experiments."""
     views = sound()
     for name, age_s in zip(views, ages_s, strict=True):
-        says(views, name, backup_age_s=age_s, documents_estimate=5)
+        says(views, name, backup_age_s=age_s, backup_encrypted=True, documents_estimate=5)
     assert findings(views) == []
     assert [one.code for one in findings(views, replace(SETTINGS, secure=True))] == code
 
@@ -243,7 +241,6 @@ def test_followed_backup_lags_if_no_node_has_a_recent_confirmation(lag_s, codes)
     [
         ([False] * 3, ["backup-unencrypted"]),
         ([False, True, False], []),
-        ([False, UNSET, False], []),
     ],
 )
 def test_backup_without_encryption_is_reported_if_all_nodes_agree(states, codes):
@@ -370,7 +367,6 @@ def test_doctor_reports_a_disconnected_node_only_as_a_note_if_it_is_not_a_cluste
 #: Node reports (or missing reports) that the doctor must combine, and all expected findings.
 ALL_PARTITIONS = list(range(PARTITIONS))
 PURGE = {"kind": "unreachable"}
-OLD = {"findings": UNSET, "disconnected_s_by_peer": UNSET, "warnings": ["is low on disk"]}
 STORIES = {
     "what nodes find of each other is told once, and the worst first": (
         {
@@ -379,10 +375,6 @@ STORIES = {
             "a3": {"findings": [make_finding("disk", "a3")]},
         },
         ["disk a3", "purge a3"],
-    ),
-    "an older release has sentences without a code": (
-        {"a1": {**OLD, "members": [MemberView("a3", "alive", connected=False)]}},
-        ["links a1, a3", "warning a1"],
     ),
     "those that are cut off from the same others are one": (
         {
@@ -534,7 +526,7 @@ def state(views, edge=None):
     [
         ({}, ClusterHealth.OK),
         ({"findings": [make_finding("disk", "a1")]}, ClusterHealth.DEGRADED),
-        ({"findings": UNSET, "warnings": ["is low on disk"]}, ClusterHealth.DEGRADED),
+        ({"warnings": ["is low on disk"]}, ClusterHealth.DEGRADED),
         ({"findings": [make_finding("damage", "a1", count=1)]}, ClusterHealth.OK),
         (
             {"findings": [make_finding("damage-left", "a1", count=2, replaced=1)]},

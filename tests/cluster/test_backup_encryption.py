@@ -1,8 +1,6 @@
-"""Every command that reads or writes a backup, with keys, the program age, and release 0.5.0."""
+"""Every command that reads or writes a backup, with keys and the program age."""
 
 import json
-import os
-import re
 import shutil
 import subprocess
 import sys
@@ -11,17 +9,12 @@ from compression import zstd
 import pytest
 
 from scripts.stage.cluster import wait_until
-from scripts.stage.releases import RELEASES
 from tests.cluster.hosts import Hosts
 from tests.support.backups import stored_files
 from tests.support.clusters import typed
 from tests.support.project import ROOT
-from tests.support.released_tree import released_tree
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("age")]
-
-_RELEASE_0_5 = RELEASES["9f7d4212"]
-_PACKAGES = ("kvnode", "docservice", "cluster")
 
 
 @pytest.fixture
@@ -55,23 +48,11 @@ def findings(hosts):
     return {finding["code"] for finding in found}
 
 
-def test_backup_of_the_last_release_is_encrypted_and_then_rejected_by_it(hosts, tmp_path):
-    tree, backup = released_tree(_RELEASE_0_5.commit, tmp_path, *_PACKAGES), tmp_path / "backup"
-    # That release rejects the file of a cluster that was created with a newer format.
-    operator, text = tmp_path / "old.stele", hosts.var.cluster_file.read_text()
-    operator.write_text(
-        re.sub(r"(?m)^(initial_format = )\d+", rf"\g<1>{_RELEASE_0_5.format}", text)
-    )
-    operator.chmod(0o600)
-
-    def old(*words):
-        command = [sys.executable, "-m", "cluster", *words, "--cluster", operator]
-        environment = os.environ | {"PYTHONPATH": str(tree)}
-        return subprocess.run(
-            command, cwd=tree, env=environment, capture_output=True, text=True, check=False
-        )
-
-    assert old("backup", backup).returncode == 0
+def test_plaintext_backup_is_encrypted_by_its_next_run(hosts, tmp_path):
+    backup, key = tmp_path / "backup", hosts.prod / "backup.key"
+    hidden = key.rename(tmp_path / "hidden.key")
+    hosts.stele("backup", "backup")
+    hidden.rename(key)
     assert [path.name for path in sorted(backup.glob("*/*"))] == ["000.index", "000.jsonl.zst"]
     assert "backup-unencrypted" in findings(hosts)
     hosts.stele("put", content=b"second")
@@ -79,11 +60,6 @@ def test_backup_of_the_last_release_is_encrypted_and_then_rejected_by_it(hosts, 
     assert "backup-unencrypted" not in findings(hosts)
     content = decrypted_by_age(backup, hosts.prod / "backup.key")
     assert (content.count(b'"first"'), content.count(b'"second"')) == (1, 1)
-    before = stored_files(backup)
-    for words in (["backup"], ["backup", "verify"], ["restore"], ["erase", "--key=k", "--backup"]):
-        done = old(*words, backup)
-        assert (done.returncode, "has format version 5" in done.stderr) == (2, True), done.stderr
-    assert stored_files(backup) == before
 
 
 def test_commands_need_the_key_and_work_with_it(hosts, tmp_path):

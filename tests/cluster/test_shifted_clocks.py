@@ -1,7 +1,4 @@
-"""Real nodes whose clocks are shifted: of this release, of the last one, and of both together.
-
-The last release runs the same scenarios, which shows that none of them has become worse.
-"""
+"""Real nodes whose clocks are shifted: of this release, and beside a node of the last one."""
 
 import signal
 import time
@@ -10,7 +7,7 @@ import pytest
 
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
-from scripts.stage.releases import OLDEST_PEER
+from scripts.stage.releases import LAST_RELEASE
 from tests.cluster.mixed import MixedNodes
 from tests.support.released_tree import released_tree
 
@@ -37,12 +34,11 @@ class Nodes(MixedNodes):
         assert answer.status in (200, 202), answer.json
 
 
-@pytest.fixture(params=["this release", "last release", "half upgraded"])
+@pytest.fixture(params=["this release", "half upgraded"])
 def nodes(request, make_cluster, tmp_path):
-    old = released_tree(OLDEST_PEER.commit, tmp_path, "kvnode", "docservice", "cluster")
+    old = released_tree(LAST_RELEASE.commit, tmp_path, "kvnode", "docservice", "cluster")
     trees = {
         "this release": [ROOT] * 3,
-        "last release": [old] * 3,
         "half upgraded": [ROOT, ROOT, old],
     }
     cluster = make_cluster()

@@ -1,6 +1,8 @@
 """The source of an earlier release, from the git history."""
 
+import os
 import subprocess
+import sys
 
 import pytest
 
@@ -25,3 +27,20 @@ def released_tree(commit, directory, *paths):
     tree.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-xf", archive, "-C", tree], check=True)
     return tree
+
+
+class ReleasedStele:
+    """Runs a release's command on a cluster. The release's nodes report their own version."""
+
+    def __init__(self, release, cluster, directory):
+        self.tree = released_tree(release.commit, directory, "kvnode", "docservice", "cluster")
+        self.environment = os.environ | {"PYTHONPATH": str(self.tree)}
+        self._cluster = cluster
+        version = "{}.{}.0".format(*release.version)
+        self.metadata = self.tree / f"stele-{version}.dist-info"
+        self.metadata.mkdir()
+        (self.metadata / "METADATA").write_text(f"Name: stele\nVersion: {version}\n")
+
+    def __call__(self, *arguments):
+        command = [sys.executable, "-m", "cluster", *arguments, "--var", self._cluster.var.root]
+        subprocess.run(command, cwd=self.tree, env=self.environment, timeout=300, check=True)

@@ -76,7 +76,7 @@ def _ended_key_error(held: Record, now_ms: int) -> IdempotencyKeyDeleted:
     if tombstone is None:
         tombstone, generation = Tombstone(held.expires_at_ms, held.expires_at_ms).naming(held), 0
     named = tombstone.generation, tombstone.created_at_ms, tombstone.expires_at_ms
-    # Release 0.4 accepts no further fields, and meets no tombstone that has an ending.
+    # A tombstone from before cluster format 7 has no ending, and must not gain one here.
     how = () if tombstone.ending is None else (ending.cause, ending.at_ms)
     return IdempotencyKeyDeleted(
         deleted_or_expired_message(tombstone.purge_at_ms, now_ms, generation, ending),

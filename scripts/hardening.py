@@ -25,7 +25,6 @@ from kvnode.model.record import Create
 from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import build_write_batch
 from kvnode.storage.keys import record_key
-from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import DocumentId
 from scripts.corebuild.build import MODULE, NATIVE
 from scripts.corebuild.commands import BuildError, run
@@ -73,7 +72,7 @@ def call_hot_functions() -> None:
         [(database, mask, _NOW_MS, document_id, None, b"") for document_id in records],
     )
     measure("build a new document's record", core.new_documents, creates)
-    terms = _PARTITIONS, lambda _: True, -1, core.IdFilter(0), False, None, 1, 0, int, NEWEST_FORMAT
+    terms = _PARTITIONS, lambda _: True, -1, core.IdFilter(0), False, None, 1, 0, int
     measure("merge the record", core.merge_plain, [([pair], *terms) for pair in records.items()])
     trees = array("Q", bytes(8 << 16)), array("Q", bytes(8 * _PARTITIONS))
     measure(

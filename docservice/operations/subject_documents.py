@@ -16,6 +16,7 @@ Rules
 import struct
 from collections.abc import Container
 from hashlib import blake2b
+from itertools import batched
 from typing import Final
 
 import msgspec
@@ -71,8 +72,8 @@ class SubjectPage(msgspec.Struct, frozen=True):
     read_count: int
     #: The waiting secrets, whose content is ciphertext.
     secrets: list[Create]
-    #: The id of each recoverable document, and when it was deleted. None if that is unknown.
-    recoverable: list[tuple[DocumentId, int]] | None
+    #: The id of each recoverable document, and when it was deleted.
+    recoverable: list[tuple[DocumentId, int]]
 
 
 class _Misses(msgspec.Struct):
@@ -108,8 +109,7 @@ class SubjectReader:
         coverage, stored_ids = bytearray(candidates.coverage), candidates.stored_ids
         found: list[tuple[DocumentId, FoundDocument]] = []
         secrets: list[Create] = []
-        for start in range(0, len(stored_ids), _CONCURRENT_READS_MAX):
-            batch = stored_ids[start : start + _CONCURRENT_READS_MAX]
+        for batch in batched(stored_ids, _CONCURRENT_READS_MAX, strict=False):
             results = await run_concurrently(
                 self._read(documents, stored_id, coverage, deadline_s, session)
                 for stored_id in batch
@@ -173,10 +173,8 @@ class SubjectReader:
 
 def _list_recoverable(
     candidates: SubjectCandidates, documents: DocumentService, live_ids: Container[bytes]
-) -> list[tuple[DocumentId, int]] | None:
+) -> list[tuple[DocumentId, int]]:
     """A stale replica may still have the deleted document of a key that has been set again."""
-    if candidates.recoverable is msgspec.UNSET:
-        return None
     return [
         (document_id, found.deleted_at_ms)
         for found in candidates.recoverable

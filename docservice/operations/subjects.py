@@ -109,10 +109,8 @@ class SubjectService:
             raise ErasureNotFound
         return erasure
 
-    def receipt_for(self, erasure: SubjectErasure) -> str | None:
-        """Return an erasure's receipt, or None if a node of an earlier release has reported it."""
-        order = erasure.order
-        return None if order is None else self._signer.sign(SubjectClaim.from_order(order))
+    def receipt_for(self, erasure: SubjectErasure) -> str:
+        return self._signer.sign(SubjectClaim.from_order(erasure.order))
 
     def _hash(self, subject: str) -> bytes:
         if not 0 < (size := len(subject.encode())) <= SUBJECT_BYTES_MAX:

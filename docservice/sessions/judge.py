@@ -61,7 +61,7 @@ class Verdict(Enum):
     CHECK_LOSS = auto()
 
 
-#: Aliases, because looking up an enum member is ten times slower in Python 3.11.
+#: Aliases, because looking up an enum member takes over twice as long as reading a global.
 START, MINORITY, QUORUM, NOT_LOST, WRITE, TAKEN = Stage
 SERVE, DELETED, ABSENT, READ_MORE, CHECK_LOSS = Verdict
 _ACTIVE: Final = Status.ACTIVE

@@ -52,10 +52,6 @@ class FailingStore:
         self._timed_out_tags: deque[bytes] = deque(maxlen=_TIMED_OUT_TAGS_MAX)
 
     @property
-    def cluster_format(self) -> int:
-        return self._store.cluster_format
-
-    @property
     def allows_hedged_takes(self) -> bool:
         return self._store.allows_hedged_takes
 

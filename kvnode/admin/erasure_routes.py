@@ -8,6 +8,7 @@ or a tenant is erased by an order (``kvnode.services.removal.erasure_coordinator
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from itertools import batched
 from typing import Final
 
 from kvnode.admin.document_erasure import (
@@ -71,8 +72,7 @@ async def erase_documents(
     page = SetPage(bytes.fromhex(request.erasure), request.page, [])
     unread_nodes: set[NodeId] = set()
     with _rejecting_store_errors():
-        for start in range(0, len(request.documents), _CONCURRENT_DOCUMENTS):
-            batch = request.documents[start : start + _CONCURRENT_DOCUMENTS]
+        for batch in batched(request.documents, _CONCURRENT_DOCUMENTS, strict=False):
             for plan in await asyncio.gather(
                 *(_erase_document(node, document, request, response) for document in batch)
             ):

@@ -32,10 +32,12 @@ from kvnode.security.identity import (
     VALID_NAME_HELP_TEXT,
     is_valid_name,
     operator_revocation_key,
-    peer_certificate_expires_at_s,
-    peer_certificate_issued_at_s,
     peer_generation,
     peer_subject,
+)
+from kvnode.security.peer_certificates import (
+    peer_certificate_expires_at_s,
+    peer_certificate_issued_at_s,
 )
 from kvnode.security.tokens import (
     Grant,

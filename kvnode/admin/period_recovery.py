@@ -14,6 +14,7 @@ Rules
 
 import asyncio
 from functools import partial
+from itertools import batched
 from typing import Final
 
 from msgspec.structs import replace
@@ -68,9 +69,9 @@ async def recover_page(node: Node, request: RecoveriesRequest, operator: str) ->
         raise AdminRequestRefused(f"{guard.wrong_clock_message}; correct the clock")
     page = _Page(node, request, operator or request.requested_by)
     documents: list[DocumentRecovery] = []
-    for start in range(0, len(request.stored_ids), _CONCURRENT_DOCUMENTS):
-        batch = request.stored_ids[start : start + _CONCURRENT_DOCUMENTS]
-        stored_ids = [*map(DocumentId, batch)]
+    for stored_ids in batched(
+        map(DocumentId, request.stored_ids), _CONCURRENT_DOCUMENTS, strict=False
+    ):
         reports = await asyncio.gather(*map(page.recover, stored_ids))
         # This waits for the batch, which may also be recovering a deleted copy.
         documents += await asyncio.gather(*map(page.erase_copies, stored_ids, reports, strict=True))

@@ -103,9 +103,7 @@ class ClockGuard:
         It follows a forward jump at once, or a paused VM would serve expired documents. It moves
         back only when such a jump is undone, or a backward jump is confirmed.
         """
-        # Python 3.11 calls a local variable faster than an attribute.
-        wall_ms = self.wall_ms
-        now_ms = wall_ms()
+        now_ms = self.wall_ms()
         if not 0 <= now_ms - self._checked_wall_ms <= self.tolerance_ms:
             self.check_for_jump()
             now_ms = self._checked_wall_ms

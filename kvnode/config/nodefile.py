@@ -56,7 +56,7 @@ class TrustBundle(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fiel
             else old
             for old in self.credentials
         )
-        # Operators get no secrets, and release 0.2 must be able to read a file until a rotation.
+        # Operators get no secrets, and a file that has seen no rotation needs no list of them.
         has_secrets = self.credentials[0].kind != "operator" and trust.stage.generation
         return replace(
             self,

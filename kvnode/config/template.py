@@ -45,23 +45,14 @@ initial_format = {}
 """
 _INITIAL_PLACEMENT_TOML: Final = """
 # How partitions were assigned to the first nodes. Never change or remove this key, because nodes
-# find their documents with it. Release 0.3 rejects the key, and cannot run in this cluster.
+# find their documents with it.
 initial_placement = {}
 """
 
-#: Nodes of the previous release reject these keys. So a key that has its default value is commented
-#: out, as is a table in which all keys are. Those nodes can then still read the file during a
-#: rolling upgrade or after a rollback.
-_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
-    {
-        "antientropy.scrub_interval_s",
-        "documents.reuse_deleted_keys",
-        "http.allowed_hosts",
-        "lifecycle.close_when_behind_backup",
-        "log.access",
-        "storage.node_keys",
-    }
-)
+#: List each new key here for one release, because nodes of the previous release reject it. A listed
+#: key that has its default value is commented out, as is a table in which all keys are. Those nodes
+#: can then still read the file during a rolling upgrade or after a rollback.
+_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final[frozenset[str]] = frozenset()
 #: Example values for the keys that are unset by default.
 _EXAMPLE_VALUE_BY_KEY: Final = {
     "antientropy.scrub_interval_s": 604_800,
@@ -293,7 +284,7 @@ def render_cluster_file(settings: ClusterSettings) -> str:
         parts.append(_SECURE_MODE_TOML)
     if settings.insecure:
         parts.append(_INSECURE_MODE_TOML)
-    # Earlier releases reject these keys.
+    # Only clusters that an early release created have the defaults, and their files omit the keys.
     if settings.initial_format != defaults["initial_format"]:
         parts.append(_INITIAL_CLUSTER_FORMAT_TOML.format(settings.initial_format))
     if settings.initial_placement != defaults["initial_placement"]:

@@ -74,7 +74,7 @@ class SubjectLookup:
             resume_after,
             coverage,
             may_be_hinted,
-            recoverable if query.with_recoverable else msgspec.UNSET,
+            recoverable,
         )
 
     def _coverage(self, region: str, listings: Mapping[NodeId, NodeListing]) -> list[Coverage]:

@@ -57,7 +57,7 @@ class Verdict(Enum):
     TOO_LATE = auto()
 
 
-#: Aliases, because looking up an enum member is ten times slower in Python 3.11.
+#: Aliases, because looking up an enum member takes over twice as long as reading a global.
 _RESERVING: Final = ReplicaState.RESERVING
 _RESERVED: Final = ReplicaState.RESERVED
 _ERASE: Final = Verdict.ERASE

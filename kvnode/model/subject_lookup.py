@@ -13,7 +13,7 @@ Rules
 5. A partition's ``Coverage`` counts only replicas that vouch for their data in the layout that the
    coordinator has.
 6. A deleted document is *recoverable* while any node has its content. It is no candidate, because
-   nobody may read it. Release 0.7 ignores the request for such documents, so they are then unknown.
+   nobody may read it.
 7. A page has at most ``limit`` candidates, and at most as many recoverable documents.
 """
 
@@ -23,7 +23,7 @@ from operator import attrgetter
 from typing import Annotated, Final
 
 import msgspec
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import Meta
 
 from kvnode.model.subjects import SUBJECT_HASH_BYTES
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
@@ -67,13 +67,8 @@ class SubjectQuery(msgspec.Struct, frozen=True, array_like=True):
     after: _StoredId | None
     #: With 0, a node only reports its hints.
     limit: Annotated[int, Meta(ge=0, le=CANDIDATES_PER_PAGE_MAX)]
-    #: Whether the response should list recoverable documents. Release 0.7 ignores this field, but
-    #: would reject such a response.
+    #: Whether the response should list recoverable documents.
     with_recoverable: bool = False
-
-    def flatten(self) -> tuple[object, ...]:
-        """Return the fields as they are sent: the last one only if it is set."""
-        return msgspec.structs.astuple(self)[: None if self.with_recoverable else -1]
 
 
 class ListedDocument(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -106,7 +101,7 @@ class NodeListing(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     trust: bytes
     #: Whether it has a hint that may be the only copy of one of the subject's writes.
     has_hints: bool
-    recoverable: list[RecoverableDocument] | UnsetType = UNSET
+    recoverable: list[RecoverableDocument] = []
 
 
 class SubjectCandidates(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -119,7 +114,7 @@ class SubjectCandidates(msgspec.Struct, frozen=True, array_like=True, forbid_unk
     coverage: bytes
     #: Whether a write may be on none of the replicas: a node has such a hint, or did not respond.
     may_be_hinted: bool
-    recoverable: list[RecoverableDocument] | UnsetType = UNSET
+    recoverable: list[RecoverableDocument] = []
 
 
 def index_position(stored_id: bytes) -> bytes:
@@ -130,8 +125,7 @@ def index_position(stored_id: bytes) -> bytes:
 def merge_listings(listings: Sequence[NodeListing], limit: int) -> tuple[list[bytes], bytes | None]:
     """Return one page of candidates, and the id after which the next page starts, if any."""
     stops = [listing.resume_after for listing in listings if listing.resume_after is not None]
-    reported = [listing.recoverable for listing in listings if listing.recoverable is not UNSET]
-    deleted = {found.stored_id for recoverable in reported for found in recoverable}
+    deleted = {found.stored_id for listing in listings for found in listing.recoverable}
     if len(deleted) > limit:
         stops.append(sorted(deleted, key=index_position)[limit - 1])
     stop = min(stops, key=index_position, default=None)
@@ -154,12 +148,10 @@ def merge_listings(listings: Sequence[NodeListing], limit: int) -> tuple[list[by
 
 def merge_recoverable(
     listings: Iterable[NodeListing], stop: bytes | None
-) -> list[RecoverableDocument] | UnsetType:
+) -> list[RecoverableDocument]:
     """Return the recoverable documents of a page that ends with the id ``stop`` (rule 6)."""
     by_id: dict[bytes, RecoverableDocument] = {}
     for listing in listings:
-        if listing.recoverable is UNSET:
-            return UNSET
         for found in listing.recoverable:
             if stop is None or index_position(found.stored_id) <= index_position(stop):
                 known = by_id.get(found.stored_id, found)

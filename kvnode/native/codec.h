@@ -52,12 +52,6 @@ inline char RequiredVersion(const Create& create) {
   return create.attributes.empty() && create.content.size() <= kV1ContentBytesMax ? 1 : 2;
 }
 
-// Returns the oldest cluster format that allows a record, which must have been decoded.
-inline uint64_t RequiredFormat(const leveldb::Slice& encoded) {
-  constexpr uint64_t kFirstFormatByVersion[] = {4, 5, 6, 7};
-  return kFirstFormatByVersion[encoded[kVersionAt] - 1];
-}
-
 // Returns whether these bytes have the form of a small record that has a create, and no tombstone.
 inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
   Fields fields(encoded);

@@ -8,7 +8,7 @@
 namespace stele {
 
 // merge_plain(pairs, partitions, is_open, created_after_ms, id_filter, is_sound, latest, bucket_ms,
-//             first_bucket, first_kept, cluster_format, index_subjects=None)
+//             first_bucket, first_kept, index_subjects=None)
 //     -> (others, changes, rows, deleted, expiring, obsolete_keys, erased)
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to

@@ -5,8 +5,8 @@ nothing left to erase is not read again, even after a restart.
 
 Rules
 -----
-1. A batch that changes a bucket of tombstones makes that bucket due at once. From cluster format 8
-   on, it need not if all those tombstones are erased, as those of takes are.
+1. A batch that changes a bucket of tombstones makes that bucket due at once. It need not if all
+   those tombstones are erased, as those of takes are.
 2. The list is *complete* once every bucket has been read under the current recovery window.
 3. Earlier releases do not maintain the list. So it stays complete across a restart only if the
    node's previous incarnation left it complete.

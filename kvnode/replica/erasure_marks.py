@@ -157,8 +157,9 @@ class ErasureMarks:
                 *map(first_key_of_merkle_leaf, range(0, MERKLE_LEAF_COUNT, self._leaves_per_slot)),
             ):
                 self.mark_row(key)
-        elif incarnation > 1 and not self._engine.is_sealing:
+        elif incarnation > 1 and not self._engine.had_keys_at_start:
             # Release 0.4 marks the digests that it has replaced only once their document is erased.
+            # These marks are committed no later than the first keys, so no crash can lose them.
             self.mark_row(MERKLE_LEAF_SNAPSHOT_PREFIX)
             self.mark_row(BUCKET_DIGEST_PREFIX)
         self._engine.put(PENDING_ERASURE_PREFIX, incarnation.to_bytes(_UINT64_BYTES, "big"))

@@ -148,15 +148,13 @@ class PartitionStates:
         Every read calls this, so the usual case has the checks of ``may_read_for_clients`` and
         ``read_caveat`` inline, and reads the clock once.
         """
-        # Python 3.11 calls a local variable faster than an attribute.
-        clock, is_read_target, closed_reason = self._now_s, self.is_read_target, self.closed_reason
-        now_s = clock()
+        now_s = self._now_s()
         if (
             now_s >= self.leased_until_s[partition]
             or self.fenced[partition]
-            or not is_read_target(partition)
+            or not self.is_read_target(partition)
             or self._clock_guard.is_wrong
-            or closed_reason()
+            or self.closed_reason()
         ):
             return False
         if now_s >= self.pauses.awake_until_s:

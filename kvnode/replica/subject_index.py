@@ -11,8 +11,8 @@ Rules
 4. An entry may outlast a corrupt record, whose subjects are unknown, until its subject is erased.
 5. If a row is lost, its prefix is *incomplete*, and searches report a gap until all records have
    been indexed again.
-6. Cluster format 6 has a row for each entry, with the id in its key. Such *plain rows* are written
-   until sealing starts, and are then moved. Searches read both kinds.
+6. Cluster format 6 has a row for each entry, with the id in its key. Such *plain rows* are moved
+   in the background (``kvnode.services.repair.sealing``). Searches read both kinds.
 """
 
 from collections.abc import Iterator
@@ -57,8 +57,7 @@ class SubjectIndex:
         self.incomplete |= {
             key[_PREFIX_IN_KEY] for key, _ in scan_prefix(self._engine, INCOMPLETE_SUBJECT_PREFIX)
         }
-        if self._engine.is_sealing:
-            self.check_for_plain_rows()
+        self.check_for_plain_rows()
 
     def update(self, document_id: bytes, before: bytes | None, after: bytes | None) -> None:
         """Follow the change of a verified record. None stands for no record.
@@ -82,14 +81,10 @@ class SubjectIndex:
             raise
 
     def _add(self, prefix: bytes, document_id: bytes) -> None:
-        if self._engine.is_sealing:
-            self._trie(prefix).add(_entry_of(document_id))
-        else:
-            self._engine.put(subject_index_key(prefix, document_id), b"")
+        self._trie(prefix).add(_entry_of(document_id))
 
     def remove(self, prefix: bytes, document_id: bytes) -> None:
-        if self._engine.is_sealing:
-            self._trie(prefix).remove(_entry_of(document_id))
+        self._trie(prefix).remove(_entry_of(document_id))
         if self.has_plain_rows:
             key = subject_index_key(prefix, document_id)
             # The engine checks only values, and even this deletion writes the link into a key.

@@ -9,8 +9,6 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from msgspec import UNSET
-
 from kvnode.errors import Unreadable, UnsupportedFormat
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.codec import decode
@@ -53,8 +51,7 @@ async def list_subject(
     for partition in range(partitions) if gaps or epoch != layout_epoch() else unreadable:
         trust[partition] = ReplicaTrust.NOTHING
     has_hints = _has_hints(replica, query, partitions)
-    requested = recoverable if query.with_recoverable else UNSET
-    return NodeListing(documents, resume_after, epoch, bytes(trust), has_hints, requested)
+    return NodeListing(documents, resume_after, epoch, bytes(trust), has_hints, recoverable)
 
 
 async def _scan(

@@ -92,7 +92,7 @@ class NodeProgress(DocumentProgress):
     spared_counts: list[tuple[int, int]] | None = None
     #: What a confirmation does not cover. None before it.
     caveats: list[str] | None = None
-    #: None if the node knows no followed backup, and from release 0.6.
+    #: None if the node knows no followed backup.
     backup: BackupCoverage | None = None
     #: Whether the order may stand for a repeat (``kvnode.services.removal.repeats``).
     is_reusable: bool = False

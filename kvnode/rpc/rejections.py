@@ -50,11 +50,11 @@ def outdated_peer_rejection(peer: str, supported: int, required: int) -> Connect
 
 
 def too_old_peer_rejection(peer: str) -> ConnectionRejection:
-    """Build the rejection of a peer whose release is not a neighbour of this one."""
+    """Build the rejection of a peer whose release is older than OLDEST_PEER_RELEASE."""
     reason = (
         f"{peer} runs a release before {OLDEST_PEER_RELEASE}: upgrade all nodes to "
         f"{OLDEST_PEER_RELEASE} first, or stop them all and upgrade them together (see "
-        "docs/reference/earlier-releases.md)"
+        "docs/reference/earlier-releases.md#from-an-earlier-release)"
     )
     # Older releases know this code, and advise an upgrade of one release at a time for it.
     return ConnectionRejection(reason, HandshakeRejection.PROTOCOL_VERSION)

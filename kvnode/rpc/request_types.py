@@ -320,6 +320,7 @@ class Checkin(FieldStruct):
 class Compare(FieldStruct):
     """COMPARE."""
 
+    #: Always 0, and ignored. It keeps its position for release 0.9.
     first_unexpired_bucket: _Bucket
     #: Each partition with its purge mark, its newest purged delete and its root digest.
     roots: list[tuple[int, _Bucket, _Unsigned, int]]
@@ -336,6 +337,7 @@ class Buckets(FieldStruct):
     """BUCKETS."""
 
     partition: int
+    #: Always 0, and ignored. It keeps its position for release 0.9.
     first_unexpired_bucket: _Bucket
 
 

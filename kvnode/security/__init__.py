@@ -1,6 +1,7 @@
 """Authentication in a secure cluster: TLS certificates and bearer tokens.
 
     identity.py       the identity and addresses that a certificate asserts
+    peer_certificates.py  the addresses and dates in the certificate that a peer has shown
     authority.py      the cluster's certificate authority
     trust.py          the trusted CAs and signing secrets, and the phases of their rotation
     contexts.py       the TLS contexts for each kind of connection

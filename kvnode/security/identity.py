@@ -6,7 +6,6 @@
 import ipaddress
 import re
 from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -139,29 +138,3 @@ def normalize_host(host: str) -> str:
         return ipaddress.ip_address(host).compressed
     except ValueError:
         return host.lower()
-
-
-def peer_host_identity(peer: Mapping[str, Any] | None) -> HostIdentity | None:
-    """Return a peer's addresses and issue time, given its certificate from ``getpeercert``.
-
-    Returns None if there is no certificate, or if it names no host.
-    """
-    if peer is None:
-        return None
-    names: Iterable[tuple[str, str]] = peer.get("subjectAltName", ())
-    hosts = tuple(normalize_host(text) for kind, text in names if kind in ("DNS", "IP Address"))
-    return HostIdentity(hosts, peer_certificate_issued_at_s(peer)) if hosts else None
-
-
-def peer_certificate_issued_at_s(peer: Mapping[str, Any]) -> int:
-    """Return when a peer's certificate was issued, as Unix time."""
-    return _parse_certificate_time_s(peer["notBefore"]) + CERTIFICATE_BACKDATING_S
-
-
-def peer_certificate_expires_at_s(peer: Mapping[str, Any]) -> int:
-    """Return when a peer's certificate expires, as Unix time."""
-    return _parse_certificate_time_s(peer["notAfter"])
-
-
-def _parse_certificate_time_s(text: str) -> int:
-    return int(datetime.strptime(text, "%b %d %H:%M:%S %Y GMT").replace(tzinfo=UTC).timestamp())

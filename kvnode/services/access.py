@@ -31,7 +31,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Access, AccessPage
 from kvnode.rpc.response_types import DONE, AccessEntries
 from kvnode.rpc.schema import Empty
-from kvnode.security.identity import peer_host_identity
+from kvnode.security.peer_certificates import peer_host_identity
 from kvnode.security.tokens import Grant
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.state.registry import ENTRIES_PER_PAGE, ClusterRegistry

@@ -55,7 +55,7 @@ class NodeState:
 
     def load_from_disk(self) -> None:
         """Load the state from the database. Call this once, before the replica is loaded."""
-        self.format.start_sealing_if_allowed()
+        self._engine.ensure_key_files()
         checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
         if checkpoint is not None:
             trusted_ms, jump_ms, waited_ms = _CLOCK_CHECKPOINT_ROW.unpack(checkpoint)

@@ -276,9 +276,9 @@ class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
     secure: bool = False
     #: Whether nodes without ``secure`` may listen on addresses other than loopback.
     insecure: bool = False
-    #: The cluster format that a node with a new database uses until its peers report a later one.
-    #: Cluster files of earlier releases lack this key and get the oldest format. Otherwise a node
-    #: that starts with an empty disk would finalize the cluster's upgrade by accident.
+    #: The cluster format that a node with a new database uses until its peers report a later one,
+    #: but at least OLDEST_SERVED_FORMAT. With the newest format instead, a node that starts with an
+    #: empty disk would finalize an upgrade by accident. The earliest cluster files lack this key.
     initial_format: Annotated[int, Meta(ge=OLDEST_FORMAT, le=NEWEST_FORMAT)] = OLDEST_FORMAT
     #: How the regions' first layouts are computed. Cluster files of earlier releases lack this key,
     #: so the default must never change. Each database records the value, too.

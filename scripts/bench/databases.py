@@ -122,7 +122,7 @@ async def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, 
     )
     await engine.start_wrapping_if_allowed()
     assert engine.is_wrapping
-    engine.start_sealing()
+    engine.ensure_key_files()
     settings = ClusterSettings(
         cluster_id="0" * 32, replication=ReplicationSettings(partitions=_PARTITIONS), node=()
     )

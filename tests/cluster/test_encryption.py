@@ -215,7 +215,7 @@ def test_a_wrong_or_missing_key_stops_a_node_and_changes_no_file(tmp_path):
         assert_refused(derived["name"])
         set_storage(hosts, other.hex(), hosts.signing.secret)
 
-        set_storage(hosts, '# node_keys = ""', 'node_keys = "../{node}.keys"')
+        set_storage(hosts, 'node_keys = ""', 'node_keys = "../{node}.keys"')
         start()
         wait_until(lambda: "from the cluster secret" not in hosts.stele("status"))
         keys.unlink()
@@ -252,7 +252,7 @@ def change_list(hosts, verb, file):
 
 
 def start_with_a_document(hosts, keys):
-    set_storage(hosts, '# node_keys = ""', f'node_keys = "{keys}"')
+    set_storage(hosts, 'node_keys = ""', f'node_keys = "{keys}"')
     hosts.start("a1")
     hosts.wait_ready()
     hosts.stele("put", "--key", "kept", content=b"secret-00000001")

@@ -38,7 +38,7 @@ def put_sealed(directory, rows, node_keys=NO_NODE_KEYS):
 
     async def put():
         engine = _open(directory, node_keys)
-        engine.start_sealing()
+        engine.ensure_key_files()
         for key, value in rows.items():
             engine.delete(key) if value is None else engine.put(key, value)
         await engine.close()

@@ -16,6 +16,7 @@ from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from tests.support.memory import MemoryDisk, MemoryEngine
+from tests.support.old_rows import WritesUnsealed
 
 #: Longest wait for what should come at once; only a failing test ever waits as long.
 PATIENCE_S = 20.0
@@ -101,6 +102,7 @@ class MemoryBench(Bench):
 
 class LevelDBBench(Bench):
     engine: LevelDBEngine
+    engine_type = LevelDBEngine
 
     def __init__(self, directory):
         self.directory = directory / "database"
@@ -110,7 +112,7 @@ class LevelDBBench(Bench):
         super().__init__()
 
     def open(self):
-        self.engine = LevelDBEngine(
+        self.engine = self.engine_type(
             self.directory, self.loop, fsync="always", failed=self.failures.append
         )
 
@@ -130,6 +132,14 @@ class LevelDBBench(Bench):
         self.loop.close()
         self.loop = asyncio.new_event_loop()
         self.open()
+
+
+class UnsealedLevelDBBench(LevelDBBench):
+    """Writes rows as format 6 did, until a test calls ``ensure_key_files``."""
+
+    class Engine(WritesUnsealed, LevelDBEngine): ...
+
+    engine_type = Engine
 
 
 BENCHES: dict[str, Callable[[Path], Bench]] = {"memory": MemoryBench} | dict.fromkeys(

@@ -91,7 +91,7 @@ async def _commit_sealed(directory, fsync):
     acknowledge, loop = ctypes.CDLL(None).Acknowledge, asyncio.get_running_loop()
     create_database(directory, batches()[0])
     engine = LevelDBEngine(directory, loop, fsync=fsync, failed=sys.exit)
-    engine.start_sealing()
+    engine.ensure_key_files()
     for count, batch in enumerate(sealed_batches(), 1):
         await (_commit(engine, batch) if batch else engine.destroy_dropped_keys())
         acknowledge(count)

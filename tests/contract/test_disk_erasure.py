@@ -18,14 +18,14 @@ from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.places import SetAside
 from kvnode.storage.tables import live_tables
 from scripts.stage.search import search
-from tests.contract.engines import LevelDBBench
+from tests.contract.engines import UnsealedLevelDBBench
 
 SECRET = b"the password is swordfish, swordfish, swordfish"
 
 
 @pytest.fixture
 def bench(library, tmp_path):
-    with closing(LevelDBBench(tmp_path)) as bench:
+    with closing(UnsealedLevelDBBench(tmp_path)) as bench:
         yield bench
     assert bench.failures == []
 
@@ -169,7 +169,7 @@ def test_engine_reports_that_it_could_not_search_for_old_databases(bench):
 
 
 def test_an_erasure_without_a_rewrite_notices_a_copy_that_was_made_while_the_node_ran(bench):
-    bench.engine.start_sealing()
+    bench.engine.ensure_key_files()
     bench.engine.put(b"hint", SECRET)
     bench.settle()
     copy = shutil.copytree(bench.directory, bench.directory / "copy")
@@ -253,7 +253,7 @@ def test_disk_erasure_leaves_only_current_values_after_any_write_sequence(bench,
 
 
 def test_destroying_a_key_erases_a_sealed_value_without_a_rewrite(bench):
-    bench.engine.start_sealing()
+    bench.engine.ensure_key_files()
     bench.engine.put_all({b"hint": SECRET, b"hint that stays": b"the control"})
     bench.settle()
     bench.reopen()
@@ -269,7 +269,7 @@ def test_destroying_a_key_erases_a_sealed_value_without_a_rewrite(bench):
 def test_rewriting_a_range_keeps_its_sealed_rows_readable(bench):
     bench.engine.put(b"hint", SECRET)
     bench.settle()
-    bench.engine.start_sealing()
+    bench.engine.ensure_key_files()
     bench.engine.put(b"hint", b"sealed")
     bench.settle()
     bench.run(bench.engine._compact_range(b"a", b"z"))

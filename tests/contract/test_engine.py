@@ -170,7 +170,7 @@ class EngineLife(RuleBasedStateMachine):
         assert {key: self.bench.engine.get(key) for key in newest} == newest
         there = [(key, value) for key, value in sorted(newest.items()) if value is not None]
         pairs = self.bench.engine.scan(*ALL, 99)
-        assert [pair for pair in pairs if pair[0] != b"i"] == there
+        assert [pair for pair in pairs if not pair[0].startswith((b"i", b"K"))] == there
 
     @rule()
     def reopen(self):

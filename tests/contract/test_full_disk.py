@@ -296,7 +296,7 @@ def readable(directory):
 async def test_keys_are_destroyed_on_a_full_disk(disk):
     create_database(directory := disk / "a1", {})
     engine = Writer(directory, disk / "ballast", waits=True).engine
-    engine.start_sealing()
+    engine.ensure_key_files()
     engine.put_all(secrets(range(100)))
     await engine.wait_until_durable()
     assert readable(directory) == {*secrets(range(100)).values()}
@@ -319,7 +319,7 @@ async def test_batch_that_gets_no_keys_waits_for_space_and_is_never_unsealed(dis
     engine, unprotected = writer.engine, []
     rows = secrets(range(2 * engine.reserved_slot_count))
     engine.on_unprotected_drop = unprotected.append
-    engine.start_sealing()
+    engine.ensure_key_files()
     await engine.wait_until_durable()
     fill(disk / "others")
     engine.put_all(rows)

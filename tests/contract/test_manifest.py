@@ -9,7 +9,7 @@ import pytest
 from kvnode.native import core
 from kvnode.storage import leveldb
 from kvnode.storage.database import open_database
-from tests.contract.engines import PLYVEL, LevelDBBench, running_on
+from tests.contract.engines import PLYVEL, UnsealedLevelDBBench, running_on
 from tests.support.torn import rows_in
 
 MIB = 1024 * 1024
@@ -42,7 +42,7 @@ def manifest_of(bench):
 def test_the_files_stay_small_and_always_describe_the_database(library, tmp_path, monkeypatch):
     monkeypatch.setattr(leveldb, "REOPEN_SLACK_BYTES", MIB)
     chance = Random(0)
-    with closing(LevelDBBench(tmp_path)) as bench:
+    with closing(UnsealedLevelDBBench(tmp_path)) as bench:
         for _ in range(25):
             rewrite_a_long_key(bench, chance)
             assert manifest_of(bench).stat().st_size < 2 * MIB
@@ -54,7 +54,7 @@ def test_the_files_stay_small_and_always_describe_the_database(library, tmp_path
 def test_the_info_log_is_emptied_without_any_erasure(library, tmp_path, monkeypatch):
     monkeypatch.setattr(leveldb, "REOPEN_SLACK_BYTES", MIB // 16)
     monkeypatch.setattr(leveldb, "REOPEN_CHECK_INTERVAL_S", 0.0)
-    with closing(LevelDBBench(tmp_path)) as bench:
+    with closing(UnsealedLevelDBBench(tmp_path)) as bench:
         sizes = [0, 0]
         while sizes[-2] <= sizes[-1]:
             assert sizes[-1] < MIB
@@ -69,7 +69,7 @@ def test_the_info_log_is_emptied_without_any_erasure(library, tmp_path, monkeypa
 @needs_core
 def test_the_manifest_stays_in_use_if_its_replacement_cannot_be_written(tmp_path):
     chance = Random(0)
-    with closing(LevelDBBench(tmp_path)) as bench:
+    with closing(UnsealedLevelDBBench(tmp_path)) as bench:
         obstacle = bench.directory / "000000.dbtmp"
         obstacle.mkdir()
         while manifest_of(bench).stat().st_size < 2 * MIB:
@@ -84,7 +84,7 @@ def test_the_manifest_stays_in_use_if_its_replacement_cannot_be_written(tmp_path
 
 @needs_core
 def test_a_corrupt_manifest_is_not_given_a_valid_checksum(tmp_path):
-    with closing(LevelDBBench(tmp_path)) as bench:
+    with closing(UnsealedLevelDBBench(tmp_path)) as bench:
         with manifest_of(bench).open("r+b") as manifest:
             manifest.seek(10)
             manifest.write(b"?")

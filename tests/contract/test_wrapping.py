@@ -68,7 +68,7 @@ async def running(directory, *own, format_version=WRAPPING_FORMAT, owner=OWNER):
     )
     try:
         if is_new:
-            engine.start_sealing()
+            engine.ensure_key_files()
             engine.put_all(ROWS)
             await engine.wait_until_durable()
         yield Node(engine, own)

@@ -103,7 +103,7 @@ async def test_expired_ticket_is_rejected_without_the_store(served):
     assert await status(served, made) == "expired"
 
 
-async def test_wrong_clock_or_unknown_format_is_not_blamed_on_the_request(served):
+async def test_wrong_clock_is_not_blamed_on_the_request(served):
     def fail():
         raise ClockWrong("the clock is wrong")
 
@@ -112,8 +112,6 @@ async def test_wrong_clock_or_unknown_format_is_not_blamed_on_the_request(served
     served.store.require_ready = fail
     assert (await take(served, made)).status == 503
     assert (await try_create(served, expires_at=made["expires_at"])).status == 503
-    served.store.cluster_format = 6
-    assert (await try_create(served)).status == 503
 
 
 async def test_resent_take_learns_that_it_has_erased_the_secret(served):
@@ -228,13 +226,6 @@ async def test_largest_secret_fits_in_a_record():
         ] == content
         problem = (await try_create(served, content=content + "x")).problem
         assert problem.detail == "content is 999,905 bytes, and the limit is 999,904 bytes"
-
-
-async def test_create_before_the_upgrade_is_finalized_names_the_remedy(served):
-    served.store.cluster_format = 7
-    problem = (await try_create(served)).problem
-    assert (problem.status, "`stele upgrade finalize`" in problem.detail) == (409, True)
-    assert not served.store.records
 
 
 async def test_ticket_of_another_purpose_or_tenant_erases_nothing():

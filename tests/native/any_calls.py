@@ -194,7 +194,7 @@ def create_anything(random):
         terms = 256, lambda partition, pairs=pairs: pairs.clear() or partition, -1, id_filter, True
         assert not core.are_first_documents(pairs)
         assert not core.is_small_and_valid(*pairs[0])
-        merged = core.merge_plain(pairs, *terms, stored.get, 9, 0, int, 5)
+        merged = core.merge_plain(pairs, *terms, stored.get, 9, 0, int)
         deleted += len(merged[3])
         rows = [random.randbytes(random.randrange(16, 129)) for _ in range(3)]
         assert core.add_leaves(rows, leaves, array("Q", bytes(64)), {})

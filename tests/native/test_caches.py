@@ -29,7 +29,6 @@ from kvnode.storage.keys import RECORD_PREFIX, record_key
 from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion
 from kvnode.storage.sealing.page_files import open_key_files
 from kvnode.storage.sealing.values import is_sealed, seal
-from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import id_from_idempotency_key, partition_of, uuid7
 from tests.native.building import needs_core
 from tests.support.peers import PATIENCE_S
@@ -166,7 +165,7 @@ class Model:
         pairs = [(name, encode(name, record)) for name, record in creates.items()]
         closed = self.random.randrange(2 * PARTITIONS)
         admission = PARTITIONS, lambda partition: partition != closed, -1, self.id_filter, False
-        declined, rows, *_ = core.merge_plain(pairs, *admission, None, 1, 0, int, NEWEST_FORMAT)
+        declined, rows, *_ = core.merge_plain(pairs, *admission, None, 1, 0, int)
         for at, (document_id, record) in enumerate(creates.items()):
             if at in declined:
                 self.cases["declined a create"] += document_id in self.records

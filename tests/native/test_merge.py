@@ -10,13 +10,12 @@ from hypothesis import strategies as st
 
 from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
 from kvnode.model import codec
-from kvnode.model.codec import HEADER_BYTES, encode, required_format
+from kvnode.model.codec import HEADER_BYTES, encode
 from kvnode.model.endings import TRACE_BYTES, Cause, Ending
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, merge
 from kvnode.native import core
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT
 from kvnode.storage.keys import record_key
-from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
 from tests.support.records import endings
@@ -50,7 +49,6 @@ def is_merged(
     is_sound=False,
     first_bucket=0,
     first_retained_ttl_bucket=0,
-    cluster_format=NEWEST_FORMAT,
 ):
     """Whether the core merges one record. If it does not, it must change nothing."""
     admission = 8, lambda _: True, created_after_ms, core.IdFilter(0), is_sound
@@ -61,7 +59,6 @@ def is_merged(
         1,
         first_bucket,
         lambda: first_retained_ttl_bucket,
-        cluster_format,
     )
     assert bool(left) != bool(changes)
     return not left
@@ -77,11 +74,9 @@ def test_delete_of_an_absent_or_deleted_document_falls_back_to_python():
         assert not is_merged(deleted(), stored)
 
 
-@pytest.mark.parametrize("cluster_format", range(OLDEST_FORMAT, NEWEST_FORMAT + 1))
-def test_core_stores_only_records_that_the_cluster_format_allows(cluster_format):
+def test_core_stores_records_of_the_versions_1_and_2():
     for record in (created(), created(bytes(2048)), created(bytes(2049)), created(attributes=b"a")):
-        is_allowed = required_format(record) <= cluster_format
-        assert is_merged(record, cluster_format=cluster_format) == is_allowed
+        assert is_merged(record)
 
 
 def test_core_leaves_large_records_to_python_which_limits_the_size_of_a_commit():
@@ -92,10 +87,9 @@ def test_core_leaves_large_records_to_python_which_limits_the_size_of_a_commit()
 
 
 @pytest.mark.parametrize("named", [(), (0, CREATED_MS)])
-def test_core_rejects_an_erasing_tombstone_of_the_wrong_size_or_format(named):
+def test_core_rejects_an_erasing_tombstone_of_the_wrong_size(named):
     erasure = encode(ID, Record(tombstone=Tombstone(2000, 5000, True, *named)))
     assert is_merged(erasure, created())
-    assert not is_merged(erasure, created(), cluster_format=required_format(erasure) - 1)
     for wrong in (
         *(erasure[:size] for size in range(len(erasure))),
         erasure + b"x",
@@ -110,9 +104,8 @@ def test_core_merges_an_ending_as_python_does(ending, erased, named_ms, attribut
     deletion = Record(None, Tombstone(2000, 5000, erased, 0, named_ms, ending=ending))
     pair = ID, encode(ID, deletion)
     admission = 8, lambda _: True, -1, core.IdFilter(0), False
-    _, changes, *_ = core.merge_plain([pair], *admission, lambda _: stored, 1, 0, int, 7)
+    _, changes, *_ = core.merge_plain([pair], *admission, lambda _: stored, 1, 0, int)
     assert changes[record_key(ID)] == encode(ID, merge(codec.decode(ID, stored), deletion))
-    assert not is_merged(pair[1], stored, cluster_format=6)
 
 
 def test_core_does_not_merge_an_incoming_corrupt_record():

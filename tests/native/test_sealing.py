@@ -142,7 +142,7 @@ def read_natively(engine):
 async def test_reads_before_and_after_sealing_starts_and_after_a_restart(directory):
     async with open_engine(directory) as engine:
         await store(engine, b"unsealed")
-        engine.start_sealing()
+        engine.ensure_key_files()
         assert [read_natively(engine) for _ in range(3)] == [b"unsealed"] * 3
         await store(engine, b"sealed")
         assert values.is_sealed(KEY, engine.get_stored(KEY))
@@ -154,7 +154,7 @@ async def test_reads_before_and_after_sealing_starts_and_after_a_restart(directo
 async def test_reads_pages_of_every_listed_node_key_and_of_no_other(directory):
     first, second = NodeKey(b"1" * 32), NodeKey(b"2" * 32)
     async with open_engine(directory) as engine:
-        engine.start_sealing()
+        engine.ensure_key_files()
         await store(engine, b"sealed")
     async with open_engine(directory, node_keys=NodeKeys(None, [first])) as engine:
         stored = engine.get_stored(KEY)
@@ -170,7 +170,7 @@ async def test_reads_pages_of_every_listed_node_key_and_of_no_other(directory):
 
 async def test_reads_after_a_full_disk_has_made_the_engine_reopen_its_database(directory):
     async with open_engine(directory) as engine:
-        engine.start_sealing()
+        engine.ensure_key_files()
         await store(engine, b"before")
         database, writer = engine.native_database, engine._writer
         results = [core.IOError("IO error: No space left on device")]
@@ -183,7 +183,7 @@ async def test_reads_after_a_full_disk_has_made_the_engine_reopen_its_database(d
 
 async def test_cached_record_is_gone_once_it_is_deleted(directory):
     async with open_engine(directory) as engine:
-        engine.start_sealing()
+        engine.ensure_key_files()
         await store(engine, b"secret")
         sealed = engine.get_stored(KEY)
         assert [read_natively(engine) for _ in range(3)] == [b"secret"] * 3
@@ -197,7 +197,7 @@ async def test_cached_record_is_gone_once_it_is_deleted(directory):
 @pytest.mark.parametrize("copies", [(0,), (1,), (0, 1)])
 async def test_reads_with_either_copy_of_the_key_and_declines_without(directory, copies, damage):
     async with open_engine(directory) as engine:
-        engine.start_sealing()
+        engine.ensure_key_files()
         await store(engine, b"content")
         page, index = divmod(slot_of(reference_in(engine.get_stored(KEY))), KEYS_PER_PAGE)
         offset = page * PAGE_BYTES + index * KEY_BYTES
@@ -226,7 +226,7 @@ async def test_declines_a_sealed_record_at_the_same_size_as_an_unsealed_one(dire
 
     async with open_engine(directory) as engine:
         unsealed = await served_sizes(engine)
-        engine.start_sealing()
+        engine.ensure_key_files()
         assert await served_sizes(engine) == unsealed
         assert 0 < len(unsealed) < 150
 

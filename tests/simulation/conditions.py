@@ -13,8 +13,10 @@ import pytest
 from cluster.backup.format import writing
 from cluster.backup.writer import compacting, erasing
 from kvnode.coordinator.read import Read
+from kvnode.topology.formats import WRAPPING_FORMAT
 from tests.simulation import sizes
 from tests.simulation.sizes import Sizes
+from tests.simulation.support.releases import keep_format
 
 _TICKS_MS = (1, 20, 100)
 _SMALL = 0.5
@@ -45,7 +47,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     hints_alone: bool = False
     #: Whether links count as encrypted, and nodes have certificate files issued by an operator.
     secure: bool = False
-    #: Whether the cluster has the format before wrapping, until an operator finalizes the upgrade.
+    #: Whether the cluster has the format before wrapping, until an operator upgrades a node.
     unfinalized: bool = False
     #: The share of the nodes that start with a list of node keys.
     own_keys_share: float = 0.0
@@ -95,4 +97,6 @@ def in_force(conditions):
             patch.setattr(erasing, "LINES_PER_STEP", 10)
         if conditions.eager_compaction:
             patch.setattr(compacting, "_is_worthwhile", lambda waste_bytes, _: waste_bytes > 0)
+        if conditions.unfinalized:
+            keep_format(patch, WRAPPING_FORMAT - 1)
         yield

@@ -25,7 +25,7 @@ from kvnode.storage.sealing.values import (
     reference_to,
     slot_of,
 )
-from kvnode.topology.formats import SEALING_FORMAT, WRAPPING_FORMAT
+from kvnode.topology.formats import WRAPPING_FORMAT
 
 
 def stored_format(disk):
@@ -120,8 +120,7 @@ def check_commit(disk, changes, stored):
         return
     for key, value in changes.items():
         if value and key[0] in SEALED_PREFIXES and not is_sealed(key, stored[key]):
-            is_allowed = not has_content(key, value) or stored_format(disk) < SEALING_FORMAT
-            assert is_allowed, f"I95: {disk.name} writes the row {key!r} unsealed"
+            assert not has_content(key, value), f"I95: {disk.name} writes the row {key!r} unsealed"
 
 
 def check_page(disk, number, page):

@@ -1,4 +1,4 @@
-"""Operators who finalize the upgrade or rotate node keys, and faults that aim at those passes.
+"""Operators who upgrade a node or rotate node keys, and faults that aim at those passes.
 
 Rules
 -----
@@ -12,18 +12,14 @@ Rules
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
 from functools import partial
 from random import Random
 
-from kvnode.errors import AdminRequestRefused, ReadFailed
 from kvnode.services.repair.wrapping import POLL_INTERVAL_S
 from kvnode.storage.sealing.node_keys import NOT_WRAPPED, NodeKey
 from kvnode.storage.sealing.pages import PAGE_BYTES
 from kvnode.topology.formats import NEWEST_FORMAT
-from tests.simulation.checker.history import NoAnswer
 from tests.simulation.cluster import Fault
-from tests.simulation.commands import run_on
 from tests.simulation.key_checks import (
     check_opens_nothing,
     keys_by_page,
@@ -34,6 +30,7 @@ from tests.simulation.key_checks import (
 )
 from tests.simulation.plan import Trouble
 from tests.simulation.read_errors import PATTERNS, PLACES, fail_reads, mend_reads
+from tests.simulation.support.releases import install_this_release
 
 _STRIKES = (
     "power cut",
@@ -184,7 +181,7 @@ class _Operator(Trouble):
 
 
 class Finalizer(_Operator):
-    """Finalizes the upgrade of a cluster that starts with the format before wrapping."""
+    """Upgrades a node of a cluster that has the format before wrapping, which finalizes it."""
 
     stream, line = "finalizing", "v"
 
@@ -213,11 +210,12 @@ class Finalizer(_Operator):
 
     async def _finalize(self):
         machine = self._cluster.nodes[self._chance.choice(self._cluster.rings.nodes)]
-        self._tell(f"{machine.name} is asked to finalize the upgrade")
-        if machine.node is not None:
-            # The caller tries again.
-            with suppress(NoAnswer, AdminRequestRefused, ReadFailed):
-                await run_on(machine, machine.node.upgrade.enable_newest_format)
+        if machine.node is not None and machine.name not in self._cluster.in_repair:
+            self._tell(f"{machine.name} is upgraded")
+            install_this_release()
+            self._cluster.kill(machine.name)
+            await asyncio.sleep(_SOON_S[1])
+            self._start(machine)
 
 
 class Rotations(_Operator):

@@ -10,7 +10,6 @@ from unittest.mock import patch
 import pytest
 
 from cluster.backup.locations import storage_at
-from cluster.backup.nodes.queries import PartitionQueries
 from cluster.backup.restore.restoring import documents_then_tombstones
 from cluster.backup.writer.following import Follower, FollowingRefused
 from kvnode.model.codec import encode
@@ -43,10 +42,7 @@ class Backup:
     async def write(self, writer="follower"):
         if writer == "follower":
             return await self.follower.update(SimNodes(self.cluster))
-        if writer == "ordinary":
-            return await backed_up(self.cluster, self.path)
-        with patch.object(PartitionQueries, "_witnesses", lambda *_: None):
-            return await backed_up(self.cluster, self.path)
+        return await backed_up(self.cluster, self.path)
 
     def contents(self):
         return sorted(line.content for line in states(self.path).values() if line.content)
@@ -124,7 +120,6 @@ def hold_offers(cluster, target):
         *((one, writer) for one in ("cut off", "slow offers", "slow drop") for writer in WRITERS),
         ("new", "follower"),
         ("alone", "ordinary"),
-        ("slow drop", "released"),
     ],
 )
 @simulated(WITH_SPARE)

@@ -18,7 +18,6 @@ from kvnode.errors import (
 )
 from kvnode.model.endings import Cause
 from kvnode.state.cluster_state import ReturnStage
-from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.settings import RegionSettings
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
@@ -193,19 +192,6 @@ async def test_put_conflicts_with_the_same_content_and_another_home(cluster):
         await cluster.put("a2", "key", "content", quorums, home="b")
     # The checker takes equal content for a repeat.
     cluster.history.pop()
-
-
-@simulated(TWO)
-async def test_cluster_that_may_have_nodes_of_the_previous_release_needs_every_region(cluster):
-    """Such a node would return a document again once its home is declared gone."""
-    document_id = await secret(cluster, home="a")
-    await cluster.lose(*B)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cluster.nodes["a1"].serving.state.format, "number", READMISSION_FORMAT - 1)
-        assert await take(cluster, "a1", document_id) == "unavailable"
-        say(cluster, "a1", "b", gone=True)
-        say(cluster, "a1", "b", gone=False)
-        assert not _states(cluster, "a1").returning_regions
 
 
 # The next value of a key that was taken at home

@@ -30,6 +30,7 @@ from tests.simulation.progress import fill_all_disks, remove_from_full_disks
 from tests.simulation.run import simulate, simulated
 from tests.simulation.support.erasure import erasing_delete, keep_old_values, traces
 from tests.simulation.support.receipts import complete, create, start, with_erasers
+from tests.simulation.support.releases import install_this_release
 from tests.simulation.support.repairs import OFTEN
 
 OWN_KEYS = Conditions(own_keys_share=1.0)
@@ -68,7 +69,9 @@ async def test_wrapping_starts_as_soon_as_the_upgrade_is_finalized(cluster):
     # The pass must wait for this commit, which takes longer than it takes to notice the format.
     slow = cluster.nodes["a2"]
     slow.engine._commit_latency_s = lambda: NOTICED_S
-    assert (await cluster.nodes["a1"].serving.upgrade.enable_newest_format()).finalized
+    cluster.kill("a1")
+    install_this_release()
+    await cluster.restart("a1")
     await cluster.until(lambda: stored_format(slow.disk) == WRAPPING_FORMAT, 10.0, "not finalized")
     await cluster.until_none(
         lambda: [one.name for one in machines if NOT_WRAPPED.id in keys_on(one)], NOTICED_S

@@ -1,4 +1,4 @@
-"""Backups that released versions wrote can be restored, and an old format rejects version 2.
+"""Backups that released versions wrote can be restored.
 
 Each directory in ``released_backups`` was written by that commit's own code, in two runs. "kept"
 and "added" are live, and "deleted" was deleted between the runs.
@@ -9,12 +9,9 @@ from pathlib import Path
 import pytest
 
 from cluster.backup.format.reading import open_backup
-from kvnode.errors import AdminRequestRefused
 from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import record_key
-from kvnode.topology.formats import OLDEST_FORMAT
-from kvnode.topology.ids import format_document_id, parse_document_id
-from kvnode.views.backup import BackupLine, RestoreBatch
+from kvnode.topology.ids import parse_document_id
 from tests.simulation.run import simulated
 from tests.simulation.support.backups import restore
 
@@ -35,14 +32,3 @@ async def test_backup_written_by_an_earlier_release_can_be_restored(cluster, com
         document_id = parse_document_id(line.id)
         stored = cluster.nodes["a2"].disk.values[record_key(document_id)]
         assert record_to_line(document_id, stored) == line
-
-
-@simulated()
-async def test_restoring_v2_records_is_rejected_until_the_upgrade_is_finalized(
-    cluster, monkeypatch
-):
-    node = cluster.nodes["a1"].serving
-    monkeypatch.setattr(node.state.format, "number", OLDEST_FORMAT)
-    batch = RestoreBatch([BackupLine(format_document_id(bytes(16)), "x" * 2049, 1)])
-    with pytest.raises(AdminRequestRefused, match="stele upgrade finalize"):
-        await node.background.restorer.restore_batch(batch)

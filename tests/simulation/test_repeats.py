@@ -10,15 +10,12 @@ from docservice.operations.keys import KeyNotFound, object_quorums
 from docservice.outcomes import ConditionFailed, DocumentDeleted, DocumentNotFound, TakeRepeated
 from kvnode.coordinator import election
 from kvnode.errors import IdempotencyKeyReused, WriteTimeout
-from kvnode.model.codec import required_format
 from kvnode.model.endings import Cause
 from kvnode.model.generations import propose_successor
 from kvnode.model.record import Record
 from kvnode.replica.orphan_traces import OrphanTraces
 from kvnode.replica.reservations import TakeReservations
 from kvnode.rpc.operations import Op
-from kvnode.storage.identity import decode_identity
-from kvnode.storage.keys import IDENTITY_KEY, record_key
 from kvnode.topology.settings import LifecycleSettings
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.cluster import DOCS, settings_of
@@ -131,30 +128,16 @@ async def test_session_that_has_seen_the_delete_still_gets_the_cause(cluster):
 
 
 @simulated(settings_of())
-async def test_nothing_needs_format_7_until_the_upgrade_is_finalized(cluster):
-    cluster.kill(DOCS)
-    for name, machine in cluster.nodes.items():
-        cluster.kill(name)
-        stored = replace(decode_identity(machine.disk.values[IDENTITY_KEY]), format_version=6)
-        machine.disk.apply({IDENTITY_KEY: stored.encode()})
-    await cluster.restart(*cluster.machines)
+async def test_delete_does_not_explain_a_tombstone_from_before_format_7(cluster):
+    old = await secret(cluster)
+    with pytest.MonkeyPatch.context() as patch:
+        # The takes of that time stored no ending.
+        patch.setattr("docservice.operations.takes.new_ending", lambda *_: None)
+        await cluster.take("a1", old)
+    await asyncio.sleep(1)
+    assert cluster.nodes["a1"].stored(old).tombstone.ending is None
     for via in ("a1", DOCS):
-        old = await secret(cluster)
-        await cluster.take(via, old, nonce=_TAKE + via)
         assert await _cause(cluster, via, old) is Cause.UNKNOWN
-    created = await _put(cluster, DOCS, "value", _PUT)
-    assert b"put_tag" not in created.stored_document.attributes
-    await cluster.take_key(DOCS, "key", nonce=_TAKE)
-    with pytest.raises(KeyNotFound):
-        await cluster.take_key(DOCS, "key", nonce=_TAKE)
-    assert required_format(cluster.nodes["a1"].disk.values[record_key(id_of_key("key"))]) == 6
-
-    assert (await cluster.nodes["a1"].serving.upgrade.enable_newest_format()).finalized
-    await asyncio.sleep(3)
-    for via in ("a2", DOCS):
-        new = await secret(cluster)
-        await cluster.delete(via, new, write=3)
-        assert await _cause(cluster, via, new) is Cause.DELETED
     # The take is unknown to a later delete, which must not claim that nobody has read the document.
     await cluster.delete("a1", old, write=3)
     assert await _cause(cluster, "a1", old) is Cause.UNKNOWN

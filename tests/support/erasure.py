@@ -1,5 +1,6 @@
 """One replica with its erasure services, and a secret for them to erase."""
 
+import asyncio
 from types import SimpleNamespace
 
 from kvnode.model.codec import encode
@@ -12,12 +13,16 @@ from kvnode.services.repair.sealing import SealingCheck
 from kvnode.services.service import RunOutcome
 from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY
-from kvnode.topology.formats import NEWEST_FORMAT, SEALING_FORMAT
 from kvnode.topology.ids import NodeId, id_from_idempotency_key
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.context import context_of
-from tests.support.memory import MemoryDisk
-from tests.support.replicas import format5_vote_rows, memory_engine, new_replica, node_state_of
+from tests.support.memory import MemoryDisk, MemoryEngine
+from tests.support.old_rows import UnsealedEngine, rows_of_format_6
+from tests.support.replicas import (
+    disk_failed,
+    format5_vote_rows,
+    new_replica,
+)
 
 NOW_MS = 1_800_000_000_000
 DAY_S = 86_400
@@ -31,7 +36,7 @@ class Node:
     """A replica with its erasure services, on a disk that keeps old values."""
 
     def __init__(self, hints=None, *, is_sealing=True, **lifecycle):
-        self._format = NEWEST_FORMAT if is_sealing else SEALING_FORMAT - 1
+        self._engine_type = MemoryEngine if is_sealing else UnsealedEngine
         self.disk = MemoryDisk()
         self.disk.old_values = {}
         self.passed_s, self.jumped_s, self.is_owner = 0.0, 0.0, True
@@ -45,9 +50,11 @@ class Node:
         self.start()
 
     def start(self, incarnation=1):
-        identity = DatabaseIdentity("0" * 32, "a1", 1, incarnation, format_version=self._format)
+        identity = DatabaseIdentity("0" * 32, "a1", 1, incarnation)
         self.disk.apply({IDENTITY_KEY: identity.encode()})
-        self.engine = memory_engine(disk=self.disk, commit_s=0.0)
+        self.engine = self._engine_type(
+            self.disk, asyncio.get_running_loop(), commit_latency_s=lambda: 0.0, failed=disk_failed
+        )
         self.replica = replica = new_replica(
             self.engine, self.clock, owned=lambda _: self.is_owner, **self._settings
         )
@@ -65,9 +72,10 @@ class Node:
         self.requests = LocalErasure(context, self.erasure)
         self.sealing = SealingCheck(context, self.requests.rewriter.start)
 
-    def finalize(self):
-        self._format = SEALING_FORMAT
-        node_state_of(self.replica).format.upgrade_to(SEALING_FORMAT)
+    def restart_on_format_6(self, incarnation=2):
+        """Start on a disk that has the same records, but was written in cluster format 6."""
+        self.disk.replace(rows_of_format_6(self.disk.values))
+        self.start(incarnation)
 
     async def check_sealing(self, runs=1000):
         """Run the service until it sleeps. Returns False if it needs more runs than that."""

@@ -84,13 +84,13 @@ def _encode(replies: ReplyWriter, page: SubjectPage) -> bytes:
     ]
     recoverable = [
         RecoverableDocument(id=format_document_id(document_id), deleted_at=format_time(at_ms))
-        for document_id, at_ms in page.recoverable or ()
+        for document_id, at_ms in page.recoverable
     ]
     return encode_json(
         SubjectDocuments(
             documents=documents,  # type: ignore[arg-type]
             secrets=secrets,
-            recoverable=msgspec.UNSET if page.recoverable is None else recoverable,
+            recoverable=recoverable,
             cursor=page.cursor,
             complete=page.is_complete,
             unsearched_partitions=page.unsearched_partition_count,

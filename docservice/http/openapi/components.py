@@ -67,8 +67,7 @@ RESPONSE_HEADERS: Final[Mapping[str, JsonObject]] = {
     ),
     "Stele-Hedging": _response_header(
         "A comma-separated list. With `takes`, the attempts of a repeatable take may overlap, so a "
-        "client may send it to a second server while it waits for the first. It is absent unless "
-        "all nodes are known to allow that.",
+        "client may send it to a second server while it waits for the first.",
         "takes",
     ),
     "Stele-Probe": _response_header(

@@ -379,13 +379,12 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = 0
     receipt: Annotated[
-        str | None,
+        str,
         Meta(
             description="For backups that do not follow the cluster: `stele restore --replay` "
-            "repeats the erasure from it. Null if a node of an earlier release served the request; "
-            "poll again after the upgrade."
+            "repeats the erasure from it."
         ),
-    ] = None
+    ]
 
 
 #: Encodes any of the types above as JSON.
@@ -415,7 +414,7 @@ def create_result_json(document_id: bytes, create: Create) -> bytes:
     return encode_json(BulkResult(status=201, **metadata_fields(document_id, create)))
 
 
-def erasure_json(erasure: SubjectErasure, receipt: str | None) -> bytes:
+def erasure_json(erasure: SubjectErasure, receipt: str) -> bytes:
     """Encode the state of a subject's erasure as the JSON body of a response."""
     return encode_json(
         Erasure(

@@ -262,7 +262,7 @@ class ReplyWriter:
         return Reply(status, head.encode(), body)
 
     def erasure_response(
-        self, erasure: SubjectErasure, receipt: str | None, session: Session, *, is_new: bool
+        self, erasure: SubjectErasure, receipt: str, session: Session, *, is_new: bool
     ) -> Reply:
         """Build the 202 response to the erasure of a subject, or the 200 response to a poll."""
         lines = self._session_header(session)

@@ -49,9 +49,9 @@ class SubjectDocuments(msgspec.Struct, frozen=True, kw_only=True):
     documents: list[SubjectDocument]
     secrets: list[SubjectSecret]
     recoverable: Annotated[
-        list[RecoverableDocument] | UnsetType,
-        Meta(description="Absent while a node runs a release that does not report them."),
-    ] = UNSET
+        list[RecoverableDocument],
+        Meta(description="The subject's deleted documents whose content is still stored."),
+    ]
     cursor: Annotated[
         str | None,
         Meta(description="Null on the last page. Any page may be short, or even empty."),

@@ -127,8 +127,6 @@ class FollowedBackup(ServiceBase):
             self._position = request
             if not lacks_update(commit, request.commit, request.reserved):
                 self._was_current_with = request.backup_id
-                # The followers of earlier releases send no verdict.
-                self._gate.stop_waiting()
         if request.is_outdated:
             self.on_outdated()
         mark = _Mark(

@@ -11,12 +11,10 @@ Rules
 2. Each peer is needed once per process and membership. A later erasure is not backed up until this
    node has its order.
 3. Content that an order covers is left out, even if it comes from another replica.
-4. The command of release 0.6 names no witnesses, and may be writing to any backup. If the cluster
-   has a follower, the node waits for the peers' orders and applies rule 3, but rejects nothing.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from math import inf
 from typing import Final
 
@@ -40,19 +38,16 @@ class OrderGate(ServiceBase):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        #: ``kvnode.node`` sets it.
-        self.has_follower: Callable[[], bool] = lambda: False
         #: By peer, the membership at the time when it had no more orders to offer (rule 2).
         self._synced: dict[str, bytes] = {}
         self._retry_at_s: dict[str, float] = {}
 
     async def admit(self, witnesses: Sequence[str] | None) -> bool:
         """Return whether rule 3 applies to a request. Raises AdminRequestRefused (rule 1)."""
-        if not (self.has_follower() if witnesses is None else witnesses):
+        if not witnesses:
             return False
         await self.catch_up()
-        if witnesses:
-            self._require_orders_of(witnesses)
+        self._require_orders_of(witnesses)
         return True
 
     async def catch_up(self) -> None:

@@ -17,6 +17,7 @@ Rules
 """
 
 from collections.abc import Sequence
+from itertools import batched
 from math import ceil
 from typing import Final
 
@@ -70,8 +71,7 @@ class Compaction(ServiceBase):
             return ()
         records_per_partition = self._replica.records.count / len(partitions)
         group_size = ceil(_RECORDS_PER_COMPACTION_GROUP / max(1, records_per_partition))
-        for start in range(0, len(partitions), group_size):
-            group = partitions[start : start + group_size]
+        for group in batched(partitions, group_size, strict=False):
             removed_count = sum(removed.get(partition, 0) for partition in group)
             is_enough = (
                 removed_count

@@ -72,7 +72,7 @@ class ReusableOrders(ServiceBase):
             and progress.spared_counts == []
             and not progress.error_message
             and order.coverage is Coverage.TOTAL
-            # No repeat's id can name an order from a coordinator of release 0.7.
+            # No repeat's id can name an order that release 0.7 has stored.
             and order.id == order_id_of(order.id)
             and arrival.membership == now.membership
             and abs(jump_ms) <= guard.tolerance_ms

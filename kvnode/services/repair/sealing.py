@@ -10,8 +10,8 @@ A *pass* has these steps:
 
 Rules
 -----
-1. A pass runs when sealing starts, when a key is found missing, and once in each scrub interval.
-   While problems remain, passes repeat at growing intervals.
+1. A pass runs when the key files are new, when a key is found missing, and once in each scrub
+   interval. While problems remain, passes repeat at growing intervals.
 2. While unsealed rows may exist, the position is stored, so that a restart loses no progress. Their
    tables are rewritten once, at the end, and a start resumes that.
 3. Keys are destroyed only after a pass that this process ran from the start, and that could read
@@ -121,7 +121,7 @@ class SealingCheck(ServiceBase):
     @property
     def progress(self) -> float | None:
         """The fraction of the old rows that are sealed; None if that is not in progress."""
-        if self._ended_ms or not self._engine.is_sealing:
+        if self._ended_ms:
             return None
         position = self._resume_at if self._pass is None else self._pass.position
         if position is None or position[:1] > RECORD_PREFIX:
@@ -152,7 +152,7 @@ class SealingCheck(ServiceBase):
         if self._is_first_run:
             self._is_first_run = False
             self._resume_rewrite()
-        self._node_state.format.start_sealing_if_allowed()
+        self._engine.ensure_key_files()
         self._log_read_errors()
         key_ring = self._engine.key_ring
         if key_ring is None:

@@ -22,7 +22,6 @@ from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.records import RecordStore
 from kvnode.runtime.system import SystemClock, SystemEntropy
-from kvnode.state.cluster_state import ClusterFormat
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.ids import id_from_idempotency_key, uuid7
@@ -104,12 +103,12 @@ class AgedCluster(Stele):
         partitions, lifecycle = settings.replication.partitions, settings.lifecycle
         directory, keys = self.var.node_directory(node), NodeKeys(read_secret(self.var.secret_file))
         engine = LevelDBEngine(directory, loop, fsync="os", failed=fail, node_keys=keys)
-        assert engine.is_sealing, "a new cluster seals its rows"
+        assert engine.had_keys_at_start, "the node has created its key files"
         engine.stop_throttling_compactions()
         clock = ClockGuard(SystemClock(), lifecycle)
         marks = ErasureMarks(engine, clock, partitions, lifecycle.erasure_deadline_s)
-        bucket_ms, cluster_format = round(lifecycle.purge_bucket_s * 1000), ClusterFormat(engine)
-        store = RecordStore(engine, marks, SystemEntropy(), partitions, bucket_ms, cluster_format)
+        bucket_ms = round(lifecycle.purge_bucket_s * 1000)
+        store = RecordStore(engine, marks, SystemEntropy(), partitions, bucket_ms)
         store.load_from_disk()
         for number, (document_id, record) in enumerate(records, 1):
             encoded = encode(document_id, record)

@@ -75,7 +75,7 @@ def failed_erasure_keeps_its_cutoff(_, target, at_ms):
     "is swept without a purge",
     lifecycle.test_replica_keeps_a_tombstone_when_an_expired_successor_arrives,
 )
-def late_successor_is_swept_at_once(self, partition, old, new, cluster_format):
+def late_successor_is_swept_at_once(self, partition, old, new):
     """A value that has long expired replaces a key's tombstone, and then leaves no trace."""
     return new
 

@@ -91,15 +91,6 @@ def gone_home_accepted(record, states):
     return record
 
 
-@ablation(
-    _TWO_WINNERS,
-    partial(tests.test_cluster_that_may_have_nodes_of_the_previous_release_needs_every_region, 0),
-)
-def homes_decide_before_the_upgrade_is_finalized(patch):
-    """A home decides alone although some nodes would ignore its loss."""
-    patch.setattr(homes, "READMISSION_FORMAT", 0)
-
-
 @instead(Coordinator, "_find_likely_home", "round trip", partial(_NO_ROUND_TRIP, 0, is_fast=False))
 async def take_at_home_contacts_every_region(self, document_id, deadline_s):
     """An ordinary take starts with the first region, wherever its document's home is."""

@@ -335,11 +335,11 @@ def test_systemd_unit_loads_the_credential_that_the_node_file_names(prod, tmp_pa
     file.write_text(text := (prod.root / "a1.stele").read_text())
     assert "Credential" not in stele(capsys, "unit", str(file))[0]
     setting = 'node_keys = "/run/credentials/stele.service/{node}.keys"'
-    file.write_text(text.replace('# node_keys = ""', setting))
+    file.write_text(text.replace('node_keys = ""', setting))
     assert (
         "\nLoadCredential=a1.keys:/etc/credstore/a1.keys\n" in stele(capsys, "unit", str(file))[0]
     )
-    file.write_text(text.replace('# node_keys = ""', f'node_keys = "{"ab" * 32}"'))
+    file.write_text(text.replace('node_keys = ""', f'node_keys = "{"ab" * 32}"'))
     error = stele(capsys, "unit", str(file), exit_code=2)[1]
     assert ("must have the path" in error, "abab" in error) == (True, False)
 

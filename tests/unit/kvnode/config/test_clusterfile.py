@@ -35,19 +35,19 @@ CLUSTER_ID = "0123456789abcdef" * 2
 #: The settings of the release before this one.
 KNOWN_BEFORE = {
     "replication": "copies read_quorum write_quorum sloppy partitions",
-    "documents": "content_bytes_max object_ttl_s",
-    "storage": "fsync ballast_bytes disk_low_bytes",
+    "documents": "content_bytes_max object_ttl_s reuse_deleted_keys",
+    "storage": "fsync ballast_bytes disk_low_bytes node_keys",
     "hints": "window_s target_bytes_max total_bytes_max rate_bytes_per_s",
     "antientropy": "interval_s rate_bytes_per_s",
     "lifecycle": "tombstone_retention_s erasure_deadline_s purge_bucket_s sweep_interval_s "
-    "clock_skew_max_s",
+    "clock_skew_max_s close_when_behind_backup",
     "regions": "outbox_bytes_max batch_bytes_max ship_interval_s compare_interval_s",
     "gossip": "interval_s",
     "http": "request_timeout_ms header_timeout_s body_timeout_s idle_timeout_s connections_max "
     "requests_max memory_bytes_max cors_origins trusted_proxies",
     "redis": "enabled port_offset read_consistency write_consistency",
     "trace": "sample_ratio per_s_max slow_ms otlp_endpoint otlp_queue_max",
-    "log": "documents_per_s",
+    "log": "documents_per_s access",
     "edge": "host port admin_port drain_s",
     "tls": "certificate key",
     "auth": "jwks issuer audience scope_claim tenant_claim metrics_open",
@@ -132,6 +132,15 @@ def test_generated_cluster_file_omits_settings_unknown_to_the_previous_release()
     tables = {name: " ".join(table) for name, table in written.items() if isinstance(table, dict)}
     assert tables == KNOWN_BEFORE
     assert "\nallowed_hosts = []\n" in render_cluster_file(plan())
+
+
+def test_new_key_is_commented_out_while_it_has_its_default(monkeypatch, tmp_path):
+    keys = {"log.access", "gossip.interval_s"}
+    monkeypatch.setattr("kvnode.config.template._KEYS_UNKNOWN_TO_OLDER_RELEASES", keys)
+    settings = plan()
+    written = tomllib.loads(text := render_cluster_file.__wrapped__(settings))
+    assert ("access" in written["log"], "gossip" in written) == (False, False)
+    assert read_cluster_file(file(tmp_path, text)) == settings
 
 
 def test_each_commented_out_key_can_be_uncommented_alone(tmp_path):

@@ -11,7 +11,6 @@ from kvnode.errors import HomeUnavailable, RejectedByRegion, Unavailable
 from kvnode.model.attributes import Home, StoredAttributes, encode_attributes
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.state.cluster_state import is_region_declared_gone
-from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.ids import id_from_idempotency_key, parse_document_id
 
 
@@ -25,11 +24,10 @@ def states_with(counter):
     )
 
 
-def context_with(counter=0, cluster_format=READMISSION_FORMAT):
-    number = SimpleNamespace(number=cluster_format)
+def context_with(counter=0):
     return SimpleNamespace(
         rings=SimpleNamespace(by_region={"a": None, "b": None}),
-        node_state=SimpleNamespace(region_states=states_with(counter), format=number),
+        node_state=SimpleNamespace(region_states=states_with(counter)),
     )
 
 
@@ -47,10 +45,9 @@ def test_home_decides_only_in_the_recorded_state_and_is_lost_in_a_later_one(reco
     assert homes.is_lost(home, states_with(current)) == (current > recorded)
 
 
-def test_take_needs_every_region_without_a_known_home_or_in_an_older_format():
+def test_take_needs_every_region_without_a_known_home():
     assert homes.deciding_region(None, context_with()) is None
     assert homes.deciding_region(Home("elsewhere", 0), context_with()) is None
-    assert homes.deciding_region(Home("b", 0), context_with(0, READMISSION_FORMAT - 1)) is None
     assert not homes.is_lost(None, states_with(1))
 
 

@@ -241,8 +241,10 @@ def test_record_uses_format_version_1_when_possible(size, attributes, version):
     create = msgspec.structs.replace(CREATE, content=bytes(size), attributes=attributes)
     for tombstone in (None, TOMBSTONE):
         assert encode(ID, Record(create, tombstone))[4] == version
-        required = codec.required_format(encode(ID, Record(create, tombstone)))
-        assert codec.newest_version_in_format(required) == version
+
+
+def test_each_cluster_format_has_its_record_versions():
+    assert [*map(codec.newest_version_in_format, range(4, 9))] == [1, 2, 3, 4, 4]
 
 
 def test_rejects_records_that_are_too_long_or_not_canonical():

@@ -44,8 +44,8 @@ def test_cause_is_a_take_or_unknown_if_any_is_and_otherwise_the_earliest(records
         assert merged.ending(0).at_ms == min(ending.at_ms for ending in given_endings)
     traces = {trace for ending in given_endings for trace in decode_traces(ending.traces)}
     assert decode_traces(merged.traces) == sorted(traces)[-TRACES_MAX:]
-    needs_format_7 = any(record.tombstone.ending for record in records)
-    assert (codec.required_format(codec.encode(ID, merged)) == 7) == needs_format_7
+    has_ending = any(record.tombstone.ending for record in records)
+    assert (codec.encode(ID, merged)[4] == 4) == has_ending
 
 
 @given(records_with_endings)

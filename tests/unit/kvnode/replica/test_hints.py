@@ -128,7 +128,7 @@ def test_dropping_a_hint_and_scheduling_a_repair_in_its_place_are_one_atomic_wri
         hint_key(A2, document_id),
         pending_repair_key(A2, 0),
     ]
-    assert [list(batch) for batch in batches] == [keys]
+    assert [[key for key in batch if key[:1] != b"K"] for batch in batches] == [keys]
     disk.restart()
     assert disk.owed() == [(A2, 0)]
 

@@ -37,7 +37,7 @@ class Node:
 
     def start(self):
         self.engine = memory_engine(self.loop, self.disk)
-        self.engine.start_sealing()
+        self.engine.ensure_key_files()
         self.replica = new_replica(self.engine, self.loop, regions=("b",))
         self.replica.load_from_disk()
         self.replica.outbox.load_from_disk(is_new=True)

@@ -62,8 +62,8 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
             assert quarantine.copies(one.document_id, len(IDS)) == in_order[number:]
         states = {one: quarantine.state_of(one) for one in IDS}
         assert states == {one: held[one].state.label if one in held else None for one in IDS}
-        engine = memory_engine(loop, disk)
-        again = Quarantine(engine, loop)
+        (copied := MemoryDisk()).replace(disk.image())
+        again = Quarantine(memory_engine(loop, copied), loop)
         again.load_from_disk()
         counts = {state: sum(one.state is state for one in in_order) for state in QuarantineState}
         assert quarantine.counts == again.counts == counts

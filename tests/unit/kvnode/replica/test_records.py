@@ -9,7 +9,6 @@ from functools import reduce
 from itertools import combinations_with_replacement
 from operator import xor
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -27,10 +26,10 @@ from kvnode.storage.keys import (
     merkle_leaf_change_key,
     record_key,
 )
-from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import DocumentId, is_secret_id, partition_of, secret_id, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
+from tests.support.old_rows import changes_to_format_7
 from tests.support.replicas import erasure_marks_of, memory_engine, seeded_entropy
 
 PARTITIONS = 2
@@ -41,8 +40,8 @@ STEPS = 120
 
 
 class Store:
-    def __init__(self, random, cluster_format=NEWEST_FORMAT, checksum=b"c" * 32):
-        self.format, self.checksum = SimpleNamespace(number=cluster_format), checksum
+    def __init__(self, random, checksum=b"c" * 32):
+        self.checksum = checksum
         self.random, self.entropy = random, seeded_entropy()
         self.disk = MemoryDisk()
         self.held = {}
@@ -62,7 +61,7 @@ class Store:
 
     def new_record_store(self):
         marks = erasure_marks_of(self.engine)
-        return RecordStore(self.engine, marks, self.entropy, PARTITIONS, BUCKET_MS, self.format)
+        return RecordStore(self.engine, marks, self.entropy, PARTITIONS, BUCKET_MS)
 
     def change_some(self):
         for _ in range(self.random.choice([1, 1, 5])):
@@ -252,11 +251,12 @@ def in_pages(read):
 @pytest.mark.parametrize("seed", range(3))
 def test_counts_indexes_and_digests_match_the_reference_model(seed):
     random = Random(seed)
-    store = Store(random, cluster_format=7)
+    store = Store(random)
     for step in range(STEPS):
         if step == STEPS // 4:
-            assert not store.unsealed_digest_rows(), "release 0.5 must find all digests"
-            store.format.number = NEWEST_FORMAT
+            store.disk.apply(changes_to_format_7(store.disk.values))
+            assert not store.unsealed_digest_rows()
+            store.start()
         store.change_some()
         if random.random() < 0.3:
             store.damage()

@@ -560,7 +560,7 @@ def test_rpc_handlers_report_the_size_of_each_response(life):
     answers = SimpleNamespace(reply=lambda _, __, size_bytes: sizes.append(size_bytes))
     replica, capacity = life.replica, new_capacity()
     handlers = {
-        **ReplicaHandlers(replica, node_state_of(replica).format, capacity).handlers(),
+        **ReplicaHandlers(replica, capacity).handlers(),
         **KeyVoterHandlers(KeyVoter(replica, life.loop, lambda: 1), capacity).handlers(),
     }
     questions = [(Op.FETCH, [ID, None]), (Op.PREPARE, [ID, 1, 1, 1, None])]

@@ -28,7 +28,6 @@ from kvnode.storage.keys import (
     record_key,
 )
 from kvnode.storage.sealing.values import SEALED_PREFIXES, has_content
-from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import secret_id, uuid7
 from tests.native.building import needs_core
 from tests.support.handcranked import HandCrankedLoop
@@ -273,7 +272,7 @@ def test_native_fast_path_merges_only_new_documents_in_owned_partitions_that_hav
     ]
     pairs[-1] = damaged, pairs[-1][1][:-1] + b"?"
     terms = PARTITIONS, (0).__eq__, 1, id_filter.IdFilter(0), is_sound, None, 1, 0, lambda: 10
-    others, changes, *_ = core.merge_plain(pairs, *terms, NEWEST_FORMAT)
+    others, changes, *_ = core.merge_plain(pairs, *terms)
     assert [*others] == [1, 2, 3, 4] + [5] * (not is_sound)
     assert [*changes] == [record_key(new)] + [record_key(damaged)] * is_sound
 

@@ -35,12 +35,12 @@ records = st.builds(
 
 @given(st.lists(st.tuples(st.sampled_from(IDS), records), max_size=8), st.integers(0, 8))
 @settings(max_examples=60, deadline=None)
-def test_index_has_exactly_the_subjects_of_the_records_with_content(merges, finalized_at):
+def test_index_has_exactly_the_subjects_of_the_records_with_content(merges, migrated_at):
     async def run():
-        node = Node(is_sealing=False)
+        node = Node()
         for number, pair in enumerate(merges):
-            if number == finalized_at:
-                node.finalize()
+            if number == migrated_at:
+                node.restart_on_format_6()
             await node.check_sealing(runs=number % 2)
             await merge(node, *pair)
         stored = {id_: found[0].create for id_ in IDS if (found := node.replica.get(id_))}

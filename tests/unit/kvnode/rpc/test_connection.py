@@ -393,7 +393,6 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     answers = {
         Op.LAYOUT: [[], [None], [0, 0, 0, 0, 0], [[], [foreign], "a", 9, []], good],
         Op.FORMAT: [[], ["6"], [6]],
-        Op.HEDGING: [[], [1], [True]],
         Op.SUMMARY: [[], [b"", None], [b"", 1, "x"], [b"", SystemClock().wall_ms()]],
         Op.ACCESS_PAGE: [[], [None], [[[b"tann"]]], [[revoked]], [[]]],
     }
@@ -410,22 +409,20 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     await acceptor.transport.close()
 
 
-async def test_document_service_is_not_ready_until_it_knows_the_format():
-    """It rejects all writes until then."""
+async def test_document_service_announces_its_format_before_any_other_request():
+    """A node of release 0.9 may have an older format, in which it would reject the records."""
     acceptor = Peer("a1")
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
     acceptor.layouts = rings.layout_versions
-    polled = {Op.FORMAT: [0], Op.ACCESS_PAGE: [[]], Op.LAYOUT: []}
+    polled = {Op.FORMAT: [8], Op.ACCESS_PAGE: [[]], Op.LAYOUT: []}
     acceptor.answer = lambda connection, message: (
         message[0] in polled and connection.reply(message[1], raw_response(polled[message[0]]), 1)
     )
     client = document_service(rings, address)
-    await acceptor.until(lambda: any(message[0] == Op.LAYOUT for *_, message in acceptor.requests))
-    assert not client.ready
-    polled[Op.FORMAT] = [6]
     await eventually(lambda: client.ready)
-    client.require_ready()
+    op, _, _, *fields = acceptor.requests[0][-1]
+    assert (op, fields) == (Op.FORMAT, [8])
     await client.close()
     await acceptor.transport.close()
 

@@ -26,7 +26,8 @@ from kvnode.security.authority import (
     new_certificate_authority,
 )
 from kvnode.security.contexts import NodeTlsContexts, client_context
-from kvnode.security.identity import CertificateSubject, peer_certificate_issued_at_s, peer_subject
+from kvnode.security.identity import CertificateSubject, peer_subject
+from kvnode.security.peer_certificates import peer_certificate_issued_at_s
 from tests.support.trusted import CLUSTER, DAY_S, authority, contexts, credentials
 
 OURS, A1 = authority().certificate, credentials("a1")

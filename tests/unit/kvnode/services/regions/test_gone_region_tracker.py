@@ -11,7 +11,6 @@ from kvnode.rpc.request_types import REGION_STATE_COUNTER_MAX
 from kvnode.rpc.response_types import DONE
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.state.cluster_state import RegionStates
-from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -44,10 +43,7 @@ class Links:
         self.links = GoneRegionTracker(
             context_of(
                 A1,
-                # The stages of a return have their own tests, which need a whole cluster.
-                node_state=SimpleNamespace(
-                    region_states=self.states, format=SimpleNamespace(number=READMISSION_FORMAT - 1)
-                ),
+                node_state=SimpleNamespace(region_states=self.states),
                 replica=SimpleNamespace(
                     outbox=outbox, hints=SimpleNamespace(target_nodes_with_stats=list)
                 ),
@@ -70,7 +66,10 @@ def _expected(words, heard):
     for region, word in heard.items():
         if word > words.get(region, 0):
             words[region] = word
-            done.append(("fence",) if region == "a" else ("gone" if word % 2 else "back", region))
+            if region == "a":
+                done.append(("fence",))
+            elif not region.endswith("/return"):
+                done.append(("gone" if word % 2 else "back", region))
     told = [[region, word] for region, word in sorted(words.items())]
     return [*done, (Op.STANDING, [told], None), ("link all",)] if done else []
 
@@ -109,7 +108,11 @@ def test_region_states_determine_which_peers_may_communicate(seed):
                 continue
             at.links.declare_region_state(region, gone=gone)
             changes = gone != bool(words.get(region, 0) % 2)
-            expected = _expected(words, {region: words.get(region, 0) + 1}) if changes else []
+            declared = {region: words.get(region, 0) + 1}
+            if not gone:
+                # The later stages of a return have their own tests, which need a whole cluster.
+                declared[f"{region}/return"] = 2 * declared[region]
+            expected = _expected(words, declared) if changes else []
             assert at.what_was_done() == expected + [("review",)] * changes
         assert at.states.state_counters == words
         for one in (A2, B1, B2, C1):

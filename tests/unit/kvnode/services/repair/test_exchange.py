@@ -176,14 +176,6 @@ async def test_only_buckets_that_differ_are_listed():
         found._compare_merkle_root(DifferingRoot(-1, 9, 9, 0, False))
 
 
-async def test_peer_of_an_earlier_release_can_leave_out_expired_buckets(monkeypatch):
-    two = Two({}, now_ms=LATER_MS)
-    store_expired(two.there, ID)
-    monkeypatch.setattr(exchange, "_FIRST_TTL_BUCKET", 1)
-    assert (await two.compare()).repaired_partitions == [0, 1]
-    assert two.wire.sent == [(THERE, Op.COMPARE)]
-
-
 def store_expired(owner, document_id, generation=0):
     """Store a record that has expired by LATER_MS, and has yet to be swept."""
     create = Create(b"", 2, 3, b"c" * 32, b"f" * 16, generation=generation)

@@ -4,7 +4,12 @@ import pytest
 
 from kvnode.model.codec import encode
 from kvnode.services.repair import sealing
-from kvnode.storage.keys import merkle_leaf_snapshot_key, record_key
+from kvnode.storage.keys import (
+    BUCKET_DIGEST_PREFIX,
+    MERKLE_LEAF_SNAPSHOT_PREFIX,
+    merkle_leaf_snapshot_key,
+    record_key,
+)
 from kvnode.storage.sealing.values import SEALED_PREFIXES
 from kvnode.topology.ids import uuid7
 from tests.support.erasure import NOW_MS, Node
@@ -19,8 +24,8 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(sealing, "_ROWS_PER_RUN", 32)
 
 
-async def node_with_documents(*, is_sealing):
-    node = Node(is_sealing=is_sealing)
+async def node_with_documents():
+    node = Node()
     for document_id in IDS:
         node.replica.merge_verified(document_id, encode(document_id, document(ANN)))
     await node.replica.disk.wait_until_durable()
@@ -33,10 +38,10 @@ def candidates(node):
 
 
 async def test_old_rows_are_sealed_across_restarts_and_leave_no_plaintext_and_no_link():
-    node = await node_with_documents(is_sealing=False)
-    node.finalize()
+    node = await node_with_documents()
+    node.restart_on_format_6()
     progress = []
-    for incarnation in range(2, 20):
+    for incarnation in range(3, 20):
         if await node.check_sealing(runs=6):
             break
         progress.append(node.sealing.progress)
@@ -51,10 +56,24 @@ async def test_old_rows_are_sealed_across_restarts_and_leave_no_plaintext_and_no
     assert candidates(node) == (IDS, False)
 
 
+async def test_first_start_with_keys_marks_the_digests_that_release_0_4_has_left_unmarked():
+    """Regression: the migration skipped these marks, and a bucket without a row got none later."""
+    node = Node()
+    await node.engine.wait_until_durable()
+    node.restart_on_format_6()
+    await node.engine.wait_until_durable()
+    node.start(3)
+    expected = {MERKLE_LEAF_SNAPSHOT_PREFIX, BUCKET_DIGEST_PREFIX}
+    assert {*node.replica.erasure_marks.ranges_to_rewrite()} == expected
+    await node.work()
+    node.start(4)
+    assert node.replica.erasure_marks.ranges_to_rewrite() == []
+
+
 async def test_search_that_is_suspended_while_the_index_moves_misses_no_document(monkeypatch):
     monkeypatch.setattr("kvnode.replica.subject_index._PLAIN_ROWS_PER_PAGE", 10)
-    node = await node_with_documents(is_sealing=False)
-    node.finalize()
+    node = await node_with_documents()
+    node.restart_on_format_6()
     found = []
     for document_id in node.replica.records.subjects.candidates(ANN[:3], []):
         found.append(document_id)
@@ -63,7 +82,7 @@ async def test_search_that_is_suspended_while_the_index_moves_misses_no_document
 
 
 async def test_pass_destroys_the_spare_keys_of_a_crashed_process_unless_a_row_is_unreadable():
-    node = await node_with_documents(is_sealing=True)
+    node = await node_with_documents()
     node.start(2)
     node.disk.damaged.add(record_key(IDS[0]))
     assert await node.check_sealing()
@@ -77,7 +96,7 @@ async def test_pass_destroys_the_spare_keys_of_a_crashed_process_unless_a_row_is
 
 async def test_census_leaves_a_dropped_key_to_the_destruction_that_records_its_batch():
     """Otherwise tables from before that batch would seem to fit the key files."""
-    node = await node_with_documents(is_sealing=True)
+    node = await node_with_documents()
     reference = node.disk.key_of(record_key(IDS[0]))
     node.engine.delete(record_key(IDS[0]))
     await node.engine.wait_until_durable()
@@ -91,7 +110,7 @@ async def test_census_leaves_a_dropped_key_to_the_destruction_that_records_its_b
 @pytest.mark.parametrize("prefix", [b"T", b"l", b"m", b"n"])
 @pytest.mark.parametrize("restarts", [True, False])
 async def test_derived_row_without_a_key_is_rebuilt(prefix, restarts):
-    node = await node_with_documents(is_sealing=True)
+    node = await node_with_documents()
     node.replica.records.replace_lost_digests(merkle_leaf_snapshot_key(0))
     await node.engine.wait_until_durable()
     await node.merge(document(BOB).create)
@@ -114,8 +133,8 @@ async def test_derived_row_without_a_key_is_rebuilt(prefix, restarts):
 
 async def test_search_misses_no_document_if_a_move_becomes_durable_between_its_two_reads():
     """LevelDB's writer is another thread."""
-    node = await node_with_documents(is_sealing=False)
-    node.finalize()
+    node = await node_with_documents()
+    node.restart_on_format_6()
     node.replica.records.subjects.move_plain_rows(b"S", 10)
     scan, moved = node.engine.scan_stored, dict(node.engine._pending)
 
@@ -129,7 +148,7 @@ async def test_search_misses_no_document_if_a_move_becomes_durable_between_its_t
 
 
 async def test_rows_below_an_unreadable_inner_node_of_the_index_are_dropped():
-    node = await node_with_documents(is_sealing=True)
+    node = await node_with_documents()
     node.disk.damaged.add(b"T" + ANN[:3])
     node.replica.records.subjects.remove(ANN[:3], IDS[0])
     await node.engine.wait_until_durable()

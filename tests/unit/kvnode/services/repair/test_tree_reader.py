@@ -110,21 +110,19 @@ async def test_merkle_root_comparison_reports_the_partitions_that_differ_or_are_
     replica, reader = owner.replica, MerkleTreeReader(owner.replica)
     replica.states.set_purge_state(2, PurgeState(5, 5, 99))
 
-    def rows(first=0):
+    def rows():
         purges = [replica.lifecycle.purge_state(one) for one in range(PARTITIONS)]
         return [
             [
                 one,
                 state.purged_up_to_bucket,
                 state.newest_purged_deletion_ms,
-                reader.root_digest(one, first),
+                reader.root_digest(one),
             ]
             for one, state in enumerate(purges)
         ]
 
     assert await _ask(owner, Op.COMPARE, 0, rows()) == [[]]
-    assert await _ask(owner, Op.COMPARE, 6, rows(6)) == [[]]
-    assert len((await _ask(owner, Op.COMPARE, 6, rows()))[0]) > 0
     asked = rows()
     asked[1][3] ^= 1
     assert await _ask(owner, Op.COMPARE, 0, asked) == [[[*rows()[1], False]]]
@@ -148,7 +146,7 @@ async def test_merkle_root_comparison_reports_the_partitions_that_differ_or_are_
     )
 
 
-async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets():
+async def test_replica_returns_digests_of_merkle_subtrees_and_unpurged_buckets():
     owner, _ = await _filled(2)
     forest = owner.replica.records.forest
     span = forest.leaf_range_of_partition(0)
@@ -162,16 +160,13 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
         await _ask(owner, Op.TREE, [*most, [0, 1]])
     for partition in range(PARTITIONS):
         owner.replica.states.set_purge_state(partition, PurgeState(partition + 4, 9, 1))
-        for first in (5, 6, 7):
-            (rows,) = await _ask(owner, Op.BUCKETS, partition, first)
-            firsts = {LifetimeFamily.EXPIRING: first, LifetimeFamily.DELETED: partition + 4}
-            assert {
-                TimeBucket(LifetimeFamily(row[0]), partition, row[1]): row[2] for row in rows
-            } == {
-                one: forest.digest_of_bucket(one)
-                for one in forest.all_buckets()
-                if one.partition == partition and one.number >= firsts[one.family]
-            }
+        (rows,) = await _ask(owner, Op.BUCKETS, partition, 0)
+        firsts = {LifetimeFamily.EXPIRING: 0, LifetimeFamily.DELETED: partition + 4}
+        assert {TimeBucket(LifetimeFamily(row[0]), partition, row[1]): row[2] for row in rows} == {
+            one: forest.digest_of_bucket(one)
+            for one in forest.all_buckets()
+            if one.partition == partition and one.number >= firsts[one.family]
+        }
 
 
 @pytest.mark.parametrize(

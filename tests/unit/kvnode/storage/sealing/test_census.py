@@ -16,10 +16,9 @@ COMMIT_S = 0.3
 
 def engine_with_unsealed(rows):
     loop, disk = HandCrankedLoop(), MemoryDisk()
+    disk.apply(rows)
     engine = memory_engine(loop, disk, commit_s=COMMIT_S)
-    engine.put_all(rows)
-    loop.run_all()
-    engine.start_sealing()
+    engine.ensure_key_files()
     return loop, disk, engine
 
 

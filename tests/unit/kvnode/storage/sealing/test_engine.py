@@ -31,7 +31,7 @@ from tests.support.replicas import memory_engine
 
 def sealing_engine(loop=None, disk=None):
     engine = memory_engine(loop, disk, commit_s=0.001 if loop else 0.0)
-    engine.start_sealing()
+    engine.ensure_key_files()
     return engine
 
 
@@ -42,6 +42,7 @@ def test_rows_survive_crashes_and_each_dropped_value_is_erased_or_reported(seed)
     """The disk itself rejects a row that precedes its key, and the destruction of a live key."""
     chance, disk, reported = Random(seed), MemoryDisk(), set()
     disk.old_values = {}
+    disk.apply({b"h%d" % number: b"of an old format" for number in range(0, 400, 7)})
     for start in range(5):
         loop = HandCrankedLoop()
         engine = memory_engine(loop, disk, commit_s=0.3)
@@ -49,7 +50,7 @@ def test_rows_survive_crashes_and_each_dropped_value_is_erased_or_reported(seed)
         assert {key: engine.get(key) for key in disk.values} == disk.values
         for _ in range(6):
             if start or chance.random() < 0.3:
-                engine.start_sealing()
+                engine.ensure_key_files()
             disk.key_files.is_full = chance.random() < 0.2
             for _ in range(chance.choice((1, 5, 200))):
                 key = b"h%d" % chance.randrange(400)
@@ -102,7 +103,7 @@ def test_row_that_a_batch_changes_is_not_noted_as_absent(is_in_flight):
     loop, disk = HandCrankedLoop(), MemoryDisk()
     disk.old_values = {}
     engine = memory_engine(loop, disk, commit_s=0.3)
-    engine.start_sealing()
+    engine.ensure_key_files()
     engine.put(b"h", b"a secret")
     if is_in_flight:
         loop.run_until(0.15)
@@ -120,9 +121,11 @@ def test_row_that_a_batch_changes_is_not_noted_as_absent(is_in_flight):
 @pytest.mark.parametrize("state", ["unsealed", "unreadable", "lost"])
 def test_drop_of_a_value_that_no_key_protects_is_reported(state, is_read_first):
     loop, disk, key = HandCrankedLoop(), MemoryDisk(), b"r" + bytes(16)
-    engine = memory_engine(loop, disk) if state == "unsealed" else sealing_engine(loop, disk)
-    engine.put(key, b"a record")
-    loop.run_all()
+    if state == "unsealed":
+        disk.apply({key: b"a record"})
+    else:
+        sealing_engine(loop, disk).put(key, b"a record")
+        loop.run_all()
     if state == "lost":
         lose_key(disk, key)
     engine = sealing_engine(loop, disk)
@@ -310,7 +313,7 @@ def test_batch_waits_if_the_key_files_cannot_even_be_created():
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk, commit_s=0.001)
     with patch.object(engine, "_open_key_files", side_effect=OSError(errno.ENOSPC, "full")):
-        engine.start_sealing()
+        engine.ensure_key_files()
         engine.put(b"h", b"a secret")
         loop.run_until(5)
         assert (disk.values, engine.out_of_space) == ({}, True)

@@ -19,7 +19,7 @@ from tests.support.replicas import memory_engine
 
 async def engine_with_rows(disk, *keys):
     engine = memory_engine(disk=disk, commit_s=0.0)
-    engine.start_sealing()
+    engine.ensure_key_files()
     engine.put_all(dict.fromkeys(keys, b"a secret"))
     await engine.wait_until_durable()
     return engine
@@ -126,7 +126,7 @@ async def test_postponed_key_is_destroyed_although_no_batch_lists_it_again():
 def test_new_keys_do_not_wait_until_a_mass_erasure_has_destroyed_its_keys():
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk, commit_s=0.01)
-    engine.start_sealing()
+    engine.ensure_key_files()
     engine.put_all(rows := {b"h%04d" % number: b"secret" for number in range(8 * KEYS_PER_PAGE)})
     loop.run_all()
     one_in_each_page = [*rows][::KEYS_PER_PAGE]

@@ -17,7 +17,7 @@ COMMIT_S = 0.3
 def engine_with_lost_rows(*keys):
     loop, disk = HandCrankedLoop(), MemoryDisk()
     engine = memory_engine(loop, disk, commit_s=COMMIT_S)
-    engine.start_sealing()
+    engine.ensure_key_files()
     engine.put_all(dict.fromkeys(keys, b"a secret"))
     loop.run_all()
     for key in keys:

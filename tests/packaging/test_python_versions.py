@@ -1,6 +1,7 @@
-"""Stele works on the newest Python, for which plyvel has no build: ``make pythons``."""
+"""Stele works on a machine whose Python is newer or older than 3.14: ``make pythons``."""
 
 import json
+import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -12,9 +13,12 @@ from scripts.stage.cluster import LocalCluster
 from tests.packaging.environments import PROGRAM, QUICK, Environment, InstalledCluster, find_python
 from tests.support.pages import example_of_readme
 
-#: These tests download that Python, and Stele's dependencies for it.
+#: These tests download a Python, and Stele's dependencies for it.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
+#: plyvel has no build for this version.
 NEWEST = "3.15"
+#: A name on the PATH may be a shim.
+REAL_PYTHON = "import sys; print(sys.executable)"
 WITH_TEST_SERVER = """
 import stele.testing
 
@@ -73,3 +77,21 @@ def test_client_and_test_server_work_on_the_newest_python_without_the_core(tmp_p
     assert printed.endswith(" not-found")
     application.pip("install", "--no-compile", wheels["stele"])
     assert application.python("-W", "error", "-c", WITH_TEST_SERVER) == "in memory"
+
+
+def test_advice_for_an_older_python_installs_one_that_make_finds(tmp_path):
+    older = find_python("3.11", tmp_path / "python")
+    for name in ("clone", "bin"):
+        (tmp_path / name).mkdir()
+    clone = copy_tree(tmp_path / "clone")
+    (tmp_path / "bin" / "python3").symlink_to(run([older, "-c", REAL_PYTHON], tmp_path).strip())
+    make = ["env", f"PATH={tmp_path / 'bin'}:/usr/bin:/bin", "make"]
+    rejected = subprocess.run(
+        [*make, ".venv/bin/python"], cwd=clone, capture_output=True, check=False
+    )
+    if rejected.returncode == 0:
+        pytest.skip("the system's own Python is new enough")
+    assert rejected.stderr.decode().splitlines()[1].endswith("run: make python")
+    run([*make, "python"], clone)
+    run([*make, ".venv/bin/python", ".venv/pip"], clone)
+    assert "(python 3.14)" in run([clone / ".venv/bin/pip", "--version"], clone)

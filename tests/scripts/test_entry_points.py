@@ -78,6 +78,7 @@ RUN_BY = {
     "logins.application": "scripts/logins/events.py",
     "logins.guide": "scripts/logins/recipes.py",
     "logins.mixed": "scripts/logins/sick.py",
+    "python": "Makefile",
     "programs.clients.django_cache_page": "scripts/programs/scenarios.py",
     "programs.clients.django_login": "scripts/programs/scenarios.py",
     "programs.clients.redis_py": "scripts/programs/scenarios.py",

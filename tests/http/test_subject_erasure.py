@@ -14,6 +14,7 @@ from kvnode.store import SubjectErasure
 from kvnode.topology.settings import TraceSettings
 from kvnode.views.nodes import Quota
 from tests.http.subjects import MARK, create
+from tests.support.erasure_orders import ANN, order_for
 from tests.support.http import CLUSTER_ID, NOW_MS, SECRET, bearer, one_loop, serving
 
 pytestmark = one_loop
@@ -82,13 +83,16 @@ async def test_both_requests_need_the_delete_scope_and_count_against_the_quota()
 async def test_response_reports_every_pending_node(
     dropped, confirmed, unwiped, unreadable, complete
 ):
-    state = SubjectErasure(bytes(16), NOW_MS, 100, 6, dropped, confirmed, unwiped)
+    state = SubjectErasure(bytes(16), NOW_MS, 100, 6, dropped, confirmed, unwiped, order_for(ANN))
     eraser = AsyncMock()
     eraser.erase_subject.return_value = eraser.subject_erasure.return_value = state
     async with serving(eraser=eraser) as served:
         responses = await erase(served), await served.call("GET", UNKNOWN)
+    receipt = responses[0].json(Erasure).receipt
+    assert receipt
     assert {response.json(Erasure) for response in responses} == {
         Erasure(
+            receipt=receipt,
             id="0" * 32,
             requested_at="2026-01-01T00:00:00.000Z",
             documents=100,

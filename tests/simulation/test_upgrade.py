@@ -131,7 +131,7 @@ async def test_document_service_before_0_9_is_rejected_with_the_remedy(cluster):
         leave_out_features(monkeypatch, CLIENT_NAME_PREFIX, OLDEST_PEER_FEATURE)
         service.start()
         await asyncio.sleep(5.0)
-        assert _REMEDY in str(service.events("peer.refused"))
+        assert _REMEDY in str(service.events("peer.refused")), "the old service was not rejected"
         assert not service.is_ready()
     await cluster.ready()
 
@@ -169,8 +169,12 @@ async def test_stopped_cluster_is_migrated_despite_a_power_cut(cluster, number, 
         machine.start()
     await asyncio.sleep(cut_after_s)
     cluster.power_off(*cluster.nodes)
-    await cluster.restart(*cluster.machines)
-    await until_all_store(cluster, OLDEST_SERVED_FORMAT)
+    # Without the document service, no peer can supply the format.
+    await cluster.restart(*cluster.nodes)
+    for machine in cluster.nodes.values():
+        stored = stored_format(machine.disk)
+        assert stored == OLDEST_SERVED_FORMAT, f"the database has kept format {stored}"
+    await cluster.restart(DOCS)
     await cluster.until_none(
         lambda: [key for machine in cluster.nodes.values() for key in machine.disk.unsealed_rows()],
         10.0,

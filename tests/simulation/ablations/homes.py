@@ -9,7 +9,7 @@ from kvnode.coordinator.take import _TakeAttempt
 from kvnode.services.regions import gone_region_tracker
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.readmission import Readmission
-from kvnode.state.cluster_state import RegionStates
+from kvnode.state.cluster_state import RegionStates, ReturnStage
 from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
 
 tests = collect_tests("tests/simulation/test_homes.py")
@@ -137,7 +137,8 @@ def put_after_take_at_home_is_lost_in_random_histories(patch):
 @ablation("too few replicas|can be reached", _RETURN)
 def returning_region_votes_at_once(patch):
     """The other regions need a region as soon as it is declared back."""
-    patch.setattr(gone_region_tracker, "READMISSION_FORMAT", 1000)
+    first, last = gone_region_tracker.first_return_counter, ReturnStage.SERVING
+    patch.setattr(gone_region_tracker, "first_return_counter", lambda state: first(state) + last)
 
 
 @instead(Readmission, "_is_rebuilt", "too few replicas|majority in every region", _RETURN)

@@ -69,12 +69,16 @@ def _check_processor(wheels: list[str]) -> None:
         )
 
 
-def _find_system_python() -> str:
-    if platform.python_version().startswith(f"{PYTHON}."):
-        return sys.executable
-    return shutil.which(f"python{PYTHON}") or sys.exit(
-        f"stele.pyz: this installation needs the host's Python {PYTHON}, but python{PYTHON} is not "
-        f"on the PATH. Install it where all users can read it, and run this file with it."
+def _find_system_python(home: Path) -> Path:
+    name, is_running = f"python{PYTHON}", platform.python_version().startswith(f"{PYTHON}.")
+    on_path = (shutil.which(name, path=directory) for directory in os.get_exec_path())
+    for found in filter(None, (sys.executable if is_running else None, *on_path)):
+        # A Python that an earlier installation has unpacked is about to be removed.
+        if not Path(found).resolve().is_relative_to(home.resolve()):
+            return Path(found)
+    sys.exit(
+        f"stele.pyz: this installation needs the host's Python {PYTHON}, but {name} is not on the "
+        "PATH. Install it where all users can read it, and run this file with it."
     )
 
 
@@ -107,7 +111,7 @@ def _build_environment(draft: Path, *, system_python: bool = False) -> str:
         _check_processor(wheels)
         bundled = None if system_python else _unpack_python(package, draft)
         bare = ("--without-pip", "--without-scm-ignore-files")
-        _call(bundled or _find_system_python(), "-I", "-m", "venv", *bare, draft)
+        _call(bundled or _find_system_python(draft.parent), "-I", "-m", "venv", *bare, draft)
         package.extractall(scratch, wheels)
         pip = next(Path(scratch).glob("pip-*.whl")) / "pip"
         stele = next(Path(scratch).glob("stele-*.whl"))

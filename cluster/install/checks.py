@@ -1,6 +1,7 @@
 """The checks that precede an installation. They change nothing, and raise CommandError."""
 
 import os
+import sys
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
@@ -48,11 +49,12 @@ def check_host() -> None:
     for program, package in _PACKAGE_BY_PROGRAM.items():
         if find_program(program) is None:
             raise UsageError(f"{program} is missing. Install it, as in `apt install {package}`.")
-    for path in (own_program(), Path(__file__)):
+    for path in (own_program(), Path(__file__), Path(sys.executable).resolve()):
         if not service_can_access(path, os.R_OK):
             raise UsageError(
                 f"the user {SERVICE_USER} cannot read {path}. Install Stele into a virtual "
-                "environment in /opt/stele, with the umask 022."
+                "environment in /opt/stele, with the umask 022, and on a Python that all users "
+                "can read."
             )
 
 

@@ -186,6 +186,12 @@ def test_system_python_option_leaves_the_bundled_one_out(tmp_path, bundled, path
     assert not (home / install.RUNTIME).exists()
 
 
+def test_the_python_that_is_being_replaced_does_not_count_as_the_hosts(home, bundled):
+    command = (home / "bin/python", installer(bundled), home, "--system-python")
+    assert "needs the host's Python" in attempt(*command, path=str(home / "bin")).stderr
+    assert output(home / "bin/stele") == "1"
+
+
 def test_a_file_without_a_python_names_the_one_that_it_needs(tmp_path, host_python):
     result = attempt(host_python, installer(tmp_path), tmp_path / "home", path=str(tmp_path))
     assert "needs the host's Python 3.14" in result.stderr

@@ -4,6 +4,7 @@ This module and those that it imports run on the machine's older Python.
 """
 
 import shutil
+import ssl
 import sys
 from typing import Final
 
@@ -29,6 +30,12 @@ def main() -> None:
     if _TARGET.exists():
         shutil.rmtree(_TARGET)
     shutil.copytree(root / "prefix", _TARGET, symlinks=True)
+    # Its OpenSSL has no CA certificates, so it gets those that this Python trusts.
+    shutil.rmtree(_TARGET / "ssl" / "certs")
+    trusted = ssl.get_default_verify_paths()
+    for name, path in (("cert.pem", trusted.cafile), ("certs", trusted.capath)):
+        if path:
+            (_TARGET / "ssl" / name).symlink_to(path)
     print("installed Python 3.14 into .python; repeat your make command")
 
 

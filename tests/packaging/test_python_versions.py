@@ -79,6 +79,7 @@ def test_client_and_test_server_work_on_the_newest_python_without_the_core(tmp_p
     assert application.python("-W", "error", "-c", WITH_TEST_SERVER) == "in memory"
 
 
+@pytest.mark.usefixtures("system_certificates")
 def test_advice_for_an_older_python_installs_one_that_make_finds(tmp_path):
     older = find_python("3.11", tmp_path / "python")
     for name in ("clone", "bin"):
@@ -95,3 +96,5 @@ def test_advice_for_an_older_python_installs_one_that_make_finds(tmp_path):
     run([*make, "python"], clone)
     run([*make, ".venv/bin/python", ".venv/pip"], clone)
     assert "(python 3.14)" in run([clone / ".venv/bin/pip", "--version"], clone)
+    trusts = "import ssl; assert ssl.get_default_verify_paths().capath"
+    run(["env", "--ignore-environment", clone / ".venv/bin/python", "-c", trusts], clone)

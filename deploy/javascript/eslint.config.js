@@ -10,8 +10,6 @@ export default defineConfig([
     languageOptions: { globals: globals["shared-node-browser"] },
     rules: {
       "no-unused-vars": ["error", { ignoreRestSiblings: true }],
-      // Programs tell a TypeError about an argument from one of fetch by its lack of a cause.
-      "preserve-caught-error": "off",
     },
   },
   {

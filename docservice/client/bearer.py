@@ -15,9 +15,9 @@ Rules
 """
 
 from abc import ABC, abstractmethod
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from json import detect_encoding
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -27,7 +27,7 @@ from docservice.client.errors import NoAnswer
 from docservice.client.threads import STATE_LOCK
 
 #: How long a token that was read from a file is cached.
-LOOK_S: Final = 1.0
+TOKEN_FILE_CACHE_S: Final = 1.0
 #: The minimum time between two renewals through the token function.
 RENEW_S: Final = 1.0
 _JWT_PREFIX: Final = "eyJ"
@@ -106,7 +106,7 @@ class TokenSource(ABC):
         return self._header if self._header != refused else None
 
     def _reload_token_file(self, path: Path) -> None:
-        self._next_refresh_s = self._now() + LOOK_S
+        self._next_refresh_s = self._now() + TOKEN_FILE_CACHE_S
         with suppress(OSError, ValueError):
             self._header = _read_token_file(path)
 
@@ -142,9 +142,9 @@ class TokenSource(ABC):
 
 def _read_token_file(path: Path) -> Bearer:
     content = path.read_bytes()
-    # Windows PowerShell redirects output as UTF-16.
-    encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8"
-    return _to_bearer_header(content.decode(encoding, "replace"), f"the token in {path}")
+    # Windows PowerShell redirects output as UTF-16, with a byte-order mark.
+    text = content.decode(detect_encoding(content), "replace")
+    return _to_bearer_header(text, f"the token in {path}")
 
 
 def _to_bearer_header(given: object, name: str) -> Bearer:

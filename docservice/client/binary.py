@@ -11,12 +11,13 @@ from base64 import b64encode
 from dataclasses import dataclass
 from typing import Any, Literal, Self
 
+from msgspec.structs import force_setattr
+
 from docservice.client.model import (
     ExtendedDocument,
     ReusedKeyDocument,
     SubjectDocument,
     TakenSecret,
-    set_frozen_field,
 )
 
 
@@ -74,9 +75,9 @@ class _Binary:
         # encodes no subclass of bytes.
         content = self._stored_content
         is_text = isinstance(content, str)
-        set_frozen_field(self, "encoding", None if is_text else "base64")
+        force_setattr(self, "encoding", None if is_text else "base64")
         if isinstance(content, BinaryContent):
-            set_frozen_field(self, "_stored_content", bytes(content))
+            force_setattr(self, "_stored_content", bytes(content))
 
     @property
     def data(self) -> bytes:

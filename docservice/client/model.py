@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any, Literal, get_args
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from docservice.client import arguments
 from docservice.client.redaction import Redacted, ShownFields
@@ -19,14 +20,6 @@ from docservice.client.schemas import PydanticSupport
 Consistency = Literal["one", "two", "quorum", "all", "local_quorum", "each_quorum"]
 #: What has become of a secret. See ``AsyncSecrets.status``.
 SecretStatus = Literal["waiting", "taken", "withdrawn", "expired", "unknown"]
-
-
-def set_frozen_field(struct: msgspec.Struct, field: str, value: object) -> None:
-    """Set a field of a frozen struct while the struct is being constructed.
-
-    This replaces ``msgspec.structs.force_setattr``, which the oldest supported msgspec lacks.
-    """
-    getattr(type(struct), field).__set__(struct, value)
 
 
 class How(msgspec.Struct, frozen=True):
@@ -44,7 +37,7 @@ class How(msgspec.Struct, frozen=True):
                 raise ValueError(
                     f"consistency is {level!r}, but must be one of: {', '.join(levels)}"
                 )
-            set_frozen_field(self, "consistency", level)
+            force_setattr(self, "consistency", level)
         if self.sloppy is not None:
             arguments.instance(self.sloppy, "sloppy", bool)
 
@@ -96,9 +89,8 @@ class Document(Redacted, PydanticSupport, frozen=True, kw_only=True):  # type: i
 class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[misc]
     """A document with attributes or binary content.
 
-    This is a subclass so that the fields of ``Document`` stay the same in every release. Programs
-    that serialize a text document, for example with ``dataclasses.asdict``, keep getting the same
-    output.
+    This is a subclass so that a text document without attributes serializes to the fields that the
+    HTTP API returns for it, and so that ``Document.content`` has the type ``str``.
     """
 
     content: str | bytes  # type: ignore[assignment]
@@ -133,8 +125,8 @@ class SubjectSecret(PydanticSupport, frozen=True, kw_only=True):  # type: ignore
     expires_at: datetime
 
 
-@dataclass(frozen=True, kw_only=True)
-class RecoverableDocument:
+@dataclass(init=False, repr=False, eq=False, match_args=False)
+class RecoverableDocument(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     """A subject's deleted document. Its content is kept, and an operator can recover it."""
 
     id: str
@@ -156,9 +148,8 @@ class SubjectDocuments(PydanticSupport, frozen=True, kw_only=True):  # type: ign
     cursor: str | None = None
     #: The subject's waiting secrets.
     secrets: list[SubjectSecret] = []  # noqa: RUF008 (msgspec gives each instance its own list)
-    #: The subject's deleted documents whose content still exists. None if a server has release 0.7
-    #: or an earlier one.
-    recoverable: list[RecoverableDocument] | None = []  # noqa: RUF008 (as above)
+    #: The subject's deleted documents whose content still exists.
+    recoverable: list[RecoverableDocument] = []  # noqa: RUF008 (as above)
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
@@ -238,8 +229,8 @@ class Erasure(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     #: How many former nodes have disks that are not known to be wiped.
     nodes_unwiped: int
     #: For backups that do not follow the cluster: ``stele restore --replay`` repeats the erasure
-    #: from it. None if a server of an earlier release handled the request.
-    receipt: str | None = None
+    #: from it.
+    receipt: str
     #: How many documents of the subject a final search of all nodes has found, including any that
     #: were created after the erasure. None while a node has not been searched.
     remaining: int | None = None
@@ -289,29 +280,29 @@ class NewDocument(Redacted, frozen=True):
 
     def __post_init__(self) -> None:
         # Subclasses of str and int are replaced by plain values.
-        set_frozen_field(self, "content", arguments.content(self.content))
+        force_setattr(self, "content", arguments.content(self.content))
         if self.attributes is not None or self.home is not None:
             combined = arguments.attributes(
                 self.attributes, media_type=self.media_type, home=self.home
             )
-            set_frozen_field(self, "attributes", combined)
+            force_setattr(self, "attributes", combined)
         if self.home is not None:
-            set_frozen_field(self, "home", arguments.text(self.home, "home"))
+            force_setattr(self, "home", arguments.text(self.home, "home"))
         if self.media_type is not None:
-            set_frozen_field(self, "media_type", arguments.text(self.media_type, "media_type"))
+            force_setattr(self, "media_type", arguments.text(self.media_type, "media_type"))
         if self.key is not None:
-            set_frozen_field(self, "key", arguments.text(self.key, "key") or None)
+            force_setattr(self, "key", arguments.text(self.key, "key") or None)
         if self.ttl_seconds is not None:
-            set_frozen_field(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))
+            force_setattr(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))
         arguments.instance(self.reuse_expired_key, "reuse_expired_key", bool)
         if self.expires_at_ms is not None:
             expires_at_ms = arguments.whole(self.expires_at_ms, "expires_at_ms")
-            set_frozen_field(self, "expires_at_ms", expires_at_ms)
+            force_setattr(self, "expires_at_ms", expires_at_ms)
         if self.subjects is not None:
-            set_frozen_field(self, "subjects", arguments.texts(self.subjects, "subjects"))
+            force_setattr(self, "subjects", arguments.texts(self.subjects, "subjects"))
         if self.subject_hashes is not None:
             hashes = arguments.texts(self.subject_hashes, "subject_hashes")
-            set_frozen_field(self, "subject_hashes", hashes)
+            force_setattr(self, "subject_hashes", hashes)
             if hashes:
                 key_id = arguments.text(self.subject_key_id, "subject_key_id")
-                set_frozen_field(self, "subject_key_id", key_id)
+                force_setattr(self, "subject_key_id", key_id)

@@ -29,7 +29,7 @@ from docservice.client.retrying import Endpoint
 from docservice.client.wire import Request
 
 PROBE: Final = Request(method="GET", target="/probe", hedge_as="probe")
-#: Every release rejects this read at once (rule 4).
+#: A server rejects this read at once (rule 4).
 FALLBACK_TARGET: Final = "/documents"
 #: How often a request checks the probe that it waits for, at first and at last.
 _POLL_S_MIN: Final = 0.001

@@ -52,7 +52,7 @@ class BackgroundCall[T]:
         try:
             thread.start()
         except RuntimeError:
-            # Python 3.12 starts no thread at exit, when a log handler may still write documents.
+            # No thread starts at exit, when a log handler may still write documents.
             self._run(on_done)
         return self
 

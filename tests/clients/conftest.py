@@ -58,8 +58,9 @@ def name(request):
 def play(request):
     """A function that runs named ``scenarios.scenario`` with a client, in virtual time."""
 
-    def run(scenarios, tree=ROOT):
-        command, given = [*request.param, tree], json.dumps(scenarios).encode()
+    def run(scenarios):
+        command, given = request.param, json.dumps(scenarios).encode()
         return json.loads(subprocess.check_output(command, input=given, cwd=ROOT, timeout=600))
 
+    run.language = "javascript" if request.param[0] == "node" else "python"
     return run

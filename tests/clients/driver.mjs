@@ -20,8 +20,8 @@ const showAccessors = (_, value) =>
     : value;
 
 function describe(error) {
-  // fetch reports network failures as a TypeError with a cause.
-  const isArgument = error instanceof TypeError && !error.cause;
+  // fetch reports a failure of the network as a TypeError too.
+  const isArgument = error instanceof TypeError && !/^(fetch failed|terminated)$/.test(error.message);
   const code = error instanceof SteleError ? error.code : isArgument ? "argument" : error.name;
   return {
     error: {

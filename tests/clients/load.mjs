@@ -1,8 +1,8 @@
 // Runs the scenarios of scenarios.py with a JavaScript client, in virtual time.
-// Usage: node load.mjs TREE < SCENARIOS
+// Usage: node load.mjs < SCENARIOS
 import { json } from "node:stream/consumers";
+import { Stele, SteleError } from "../../deploy/javascript/stele.mjs";
 
-const { Stele, SteleError } = await import(`${process.argv[2]}/deploy/javascript/stele.mjs`);
 const scenarios = await json(process.stdin);
 
 let now, seed, busyUntil;

@@ -1,6 +1,6 @@
 """Runs the scenarios of ``scenarios.py`` with a Python client, in virtual time.
 
-Usage: python -m tests.clients.load TREE < SCENARIOS. ``load.mjs`` does the same for JavaScript.
+Usage: python -m tests.clients.load < SCENARIOS. ``load.mjs`` does the same for JavaScript.
 """
 
 import asyncio
@@ -8,17 +8,18 @@ import json
 import logging
 import sys
 from contextlib import closing
-from importlib import import_module
 from random import Random
 
+from docservice.client import AsyncClient, NoAnswer, SteleError
+from docservice.client.wire import Answer
 from tests.simulation.loop import SimLoop
 
 
 class Cluster:
     """A ``Transport`` to servers that fail as a scenario specifies."""
 
-    def __init__(self, scenario, package):
-        self._scenario, self._package, self._random = scenario, package, Random(1)
+    def __init__(self, scenario):
+        self._scenario, self._random = scenario, Random(1)
         #: The time, server and path of each attempt.
         self.log = []
         self._busy_until_s = {}
@@ -44,24 +45,24 @@ class Cluster:
             delay_s = self._busy_until_s[url] - now_s
         if body is None or delay_s > timeout_s:
             await asyncio.sleep(timeout_s)
-            raise self._package.NoAnswer("timed out", "unknown")
+            raise NoAnswer("timed out", "unknown")
         status = body.get("status", 204 if request.target == "/probe" else 200)
         await asyncio.sleep(int(sent["Stele-Timeout-Ms"]) / 1000 if status == 504 else delay_s)
         if not status:
-            raise self._package.NoAnswer("reset", "unknown")
+            raise NoAnswer("reset", "unknown")
         headers = {"content-type": "application/problem+json"} if "code" in body else {}
         headers |= {"retry-after": "1"} if status in (429, 503) else {}
         extra = fault.get("headers", self._scenario["headers"].get(url, {}))
         headers |= {name.lower(): value for name, value in extra.items()}
-        return self._package.wire.Answer(status, headers, json.dumps(body).encode())
+        return Answer(status, headers, json.dumps(body).encode())
 
     async def close(self):
         """There are no connections."""
 
 
-async def run(scenario, package):
-    client = package.AsyncClient(scenario["regions"], deadline_s=scenario["deadline_s"])
-    cluster = Cluster(scenario, package)
+async def run(scenario):
+    client = AsyncClient(scenario["regions"], deadline_s=scenario["deadline_s"])
+    cluster = Cluster(scenario)
     client._create_transport = lambda: cluster
     client._random.seed(1)
     failed, latencies_s = [], []
@@ -74,7 +75,7 @@ async def run(scenario, package):
             )
             if scenario["takes"]:
                 await client.secrets.take("ticket", purpose="login")
-        except package.SteleError:
+        except SteleError:
             failed.append(at_s)
         latencies_s.append(asyncio.get_running_loop().time() - at_s)
 
@@ -85,10 +86,8 @@ async def run(scenario, package):
 
 if __name__ == "__main__":
     logging.disable()
-    sys.path.insert(0, sys.argv[1])
-    client_package, results = import_module("docservice.client"), {}
-    assert client_package.__file__.startswith(sys.argv[1])
+    results = {}
     for name, given in json.load(sys.stdin).items():
         with closing(SimLoop(0)) as loop:
-            results[name] = loop.run(run(given, client_package))
+            results[name] = loop.run(run(given))
     print(json.dumps(results))

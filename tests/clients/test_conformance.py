@@ -104,7 +104,7 @@ def test_client_creates_reads_and_deletes_a_document(client, key):
 def test_idempotency_key_is_sent_in_the_body_only_if_not_valid_in_a_header(
     client, proxy, key, suffix
 ):
-    """Older nodes know only the header."""
+    """Load balancers retry a create only if it has the header."""
     created = client.create("text", key=key + suffix)
     assert client.get({"key": key + suffix})["id"] == created["id"]
     assert client.create_many([{"content": "text", "key": key + suffix}])[0]["replayed"]
@@ -664,10 +664,12 @@ def test_bytes_and_media_type_round_trip(client, data, media_type):
         assert (document["data"], document["media_type"]) == (data, media_type)
 
 
-def test_text_documents_keep_the_wire_format_of_older_releases(client, proxy):
-    created = client.create(b"text", media_type=None, attributes={})
-    assert proxy.requests[0].body == b'{"content":"text"}'
-    assert client.get({"id": created["id"]}).keys() - {"data", "media_type", "status"} == {
+@pytest.mark.parametrize("content", ["text", b"text"])
+def test_text_document_has_only_the_basic_fields_however_it_was_given(client, content):
+    created = client.create(content, media_type=None, attributes={})
+    document = client.get({"id": created["id"]})
+    assert document["content"] == "text"
+    assert document.keys() - {"data", "media_type", "status"} == {
         *("id", "content", "created_at", "delete_at", "checksum")
     }
 
@@ -835,8 +837,6 @@ def test_client_erases_a_subject_and_polls_the_erasure(client, proxy, key):
         client.create("text", subjects=["another", subject]),
         *client.create_many([{"content": "text", "subjects": s} for s in ([subject], [], None)]),
     ]
-    # Older nodes reject the field.
-    assert proxy.requests[-1].body.count(b'"subjects"') == 1
     erasure = client.erase_subject(subject)
     assert (erasure["documents"], erasure["unreadable"], erasure["complete"]) == (2, True, False)
     assert client.get_erasure(erasure["id"]) == erasure

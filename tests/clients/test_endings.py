@@ -41,7 +41,7 @@ def test_error_has_the_cause_and_the_time_of_the_first_end(reusing, client, name
     )
 
 
-def test_cause_is_unknown_if_an_older_server_sends_none(client, proxy, name):
+def test_cause_is_unknown_if_the_server_sends_none(client, proxy, name):
     proxy.script.append(problem("deleted"))
     error = client.get({"key": name})
     assert (error.ended_by, error.ended_at) == ("unknown", None)

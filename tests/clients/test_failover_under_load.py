@@ -1,14 +1,12 @@
 """With default settings and many calls in flight, clients fail over, and do not add to overload."""
 
 import pytest
+from stele import Retrying
 
 from tests.clients.scenarios import A, B, fault, scenario, steady
-from tests.support.released_tree import released_tree
 
 pytestmark = pytest.mark.xdist_group("failover under load")
 
-#: Release 0.6.0, whose clients paid for every failover of a request that they had sent.
-RELEASE = "7647c1ab"
 LOADS = {"slow": steady(0.5, 200), "busy": steady(100, 5), "burst": [2] * 200}
 OUTAGES = {
     f"{name}, {load}": scenario(starts_s, outage)
@@ -17,7 +15,7 @@ OUTAGES = {
         **{f"{url} hangs": fault([url], "hang") for url in A},
         "a node is cut off": fault(A[:1], "write-timeout"),
         "a region is gone": fault(A, "unavailable", out_of_service=True),
-        "a region of release 0.6 is gone": fault(A, "unavailable"),
+        "a region is unavailable": fault(A, "unavailable"),
     }.items()
 }
 OUTAGES["a region hangs"] = scenario(steady(100, 5), fault(A, "hang"), takes=False)
@@ -51,9 +49,10 @@ def test_client_finds_the_region_that_returns_first_from_a_total_outage(play):
     assert 9 < max(play({"": scenario(steady(30, 25), *outages)})[""]["failed"]) < 17
 
 
-def test_overloaded_cluster_gets_no_more_attempts_than_from_the_release(play, tmp_path):
-    released = play(OVERLOADS, released_tree(RELEASE, tmp_path, "docservice", "deploy/javascript"))
-    results = play(OVERLOADS)
-    extra = {name: len(results[name]["log"]) - len(released[name]["log"]) for name in OVERLOADS}
-    assert {name: count for name, count in extra.items() if count > 0} == {}
+def test_overloaded_cluster_gets_no_more_retries_than_the_budget_allows(play):
+    results, retrying = play(OVERLOADS), Retrying()
+    for name, result in results.items():
+        calls = len(OVERLOADS[name]["starts_s"])
+        allowed = retrying.budget_max + retrying.budget_share * calls
+        assert len(result["log"]) - calls <= allowed, name
     assert all(max(result["failed"], default=0) < CALM_S for result in results.values())

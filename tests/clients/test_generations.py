@@ -138,7 +138,7 @@ def test_delete_of_a_generation_spares_a_later_document_with_the_same_number(
 def test_plain_delete_removes_a_document_that_its_session_has_not_seen(
     driver, name, delete, reuse_deleted_keys
 ):
-    """The client sends the number from a 428 with its old session token, as release 0.5 does."""
+    """The client sends the number from a 428 with its old session token."""
     with lock_with_a_second_holder(driver, name, reuse_deleted_keys) as (api, first):
         assert delete(driver, name, first) is None
         assert status(api, name) == 404

@@ -30,7 +30,7 @@ CASES = {
     "the test server": ([("server", True), ("delay", "read", 0)], None),
     "an unsafe request": ([NODE, ("delay", None, 0)], None),
     "a delete waits for its slowest replica": ([NODE, ("delay", "delete", 0)], 700),
-    "an older release": ([NODE, ("delay", "take", 0)], None),
+    "no permission": ([NODE, ("delay", "take", 0)], None),
     "an allowed take": ([NODE, ALLOWED, ("delay", "take", 9999)], 50),
     "an old permission": ([NODE, ALLOWED, ("delay", "take", 10_000)], None),
     "other tokens": ([NODE, ("permission", "a, takes ,b", 0, 5), ("delay", "take", 9)], 50),

@@ -215,17 +215,12 @@ assert.deepEqual(asked, [0, 1, 0, 0, 1]);
 
 
 def test_take_over_http2_counts_as_sent(tmp_path):
-    """Node 20 does not report the headers of such a request."""
     program = """
 const { createSecureServer } = await import("node:http2");
 const pem = (await import("node:fs")).readFileSync(urls[0]);
 const server = createSecureServer({ key: pem, cert: pem }, (request) => request.stream.close(2));
 await once(server.listen(0, "127.0.0.1"), "listening");
-new Headers();
-const symbol = Symbol.for("undici.globalDispatcher.1"), connect = { rejectUnauthorized: false };
-if (parseInt(process.versions.undici) < 8) {
-  globalThis[symbol] = new globalThis[symbol].constructor({ allowH2: true, connect });
-} else process.env.NODE_TLS_REJECT_UNAUTHORIZED = "0";
+process.env.NODE_TLS_REJECT_UNAUTHORIZED = "0";
 const client = new Stele(`https://127.0.0.1:${server.address().port}`, patient);
 await assert.rejects(client.take({ key }), { code: "take-outcome-unknown" });
 """

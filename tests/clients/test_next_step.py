@@ -53,7 +53,7 @@ CASES = {
     "no valid certificate": (UNSENT | {"has_trusted_server": False}, "give-up"),
     "out of service": (GONE | EMPTY | {"spare": "none"}, "fail-over"),
     "all out of service": (GONE | EMPTY | ALL_TRIED | {"spare": "none"}, "give-up"),
-    "a gone node of release 0.6": (error("unavailable") | EMPTY, "use-spare"),
+    "an unavailable node": (error("unavailable") | EMPTY, "use-spare"),
     "a region that must keep the write": (error("unavailable", is_pinned=True) | EMPTY, "give-up"),
     "one hung server": (EMPTY, "use-spare"),
     "a working spare leaves the reserve": (RESERVE, "use-spare"),

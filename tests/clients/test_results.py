@@ -50,7 +50,7 @@ def results():
         client.delete(found[-1].id)
         page = client.get_subject_documents("ann")
         assert [one.id for one in page.recoverable] == [found[-1].id]
-        found.append(page)
+        found += [page, *page.recoverable]
         found.append(client.erase_subject("ann"))
     return found
 

@@ -47,7 +47,7 @@ export function checkText(value, name) {
 }
 
 /**
- * Copy an optional array of strings. Older nodes reject its field, so an empty one is omitted.
+ * Copy an optional array of strings. An empty one becomes undefined, which JSON omits.
  * @param {unknown} values
  * @param {string} name
  */
@@ -104,7 +104,7 @@ function isPlainObject(value) {
 }
 
 /**
- * Validate a boolean field. Older nodes reject it, so it is sent only when it is true.
+ * Validate a boolean option. The result has its field only if it is true.
  * @param {string} name
  * @param {unknown} [value]
  * @returns {Record<string, true | undefined>}

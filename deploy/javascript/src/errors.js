@@ -18,7 +18,6 @@ const REJECTIONS = {
   unauthorized: [401, "A valid token is needed"],
   "scope-missing": [403, "The token does not permit this"],
   "invalid-ticket": [404, "The ticket or handle is not valid"],
-  "no-such-page": [404, "The server does not support secrets"],
   "no-such-erasure": [404, "There is no such erasure"],
   "content-too-large": [413, "The content is too long"],
   "body-too-large": [413, "The request body is too long"],

@@ -68,7 +68,7 @@ export class Delivery {
       const process = Reflect.get(globalThis, "process");
       const { undici, bun, deno } = process?.versions ?? {};
       const isNode = undici && !bun && !deno;
-      const node = isNode && process.getBuiltinModule?.("node:diagnostics_channel");
+      const node = isNode && process.getBuiltinModule("node:diagnostics_channel");
       const listeners = node ? Object.entries(Delivery.#listeners) : [];
       Delivery.#channels = listeners.map(([name, listener]) => [node.channel(name), listener]);
     }
@@ -132,7 +132,7 @@ export class Delivery {
   /** Whether it is certain that no byte of the request has been written so far. */
   get isUnwritten() {
     if (!this.isSeen) return this.#isQueued;
-    // undici 6 reports no headers of HTTP/2. But a request has `abort` once it has a connection.
+    // A request has `abort` once it has a connection, just before its headers are reported.
     return !this.#isWritten && this.#requests.every(({ abort }) => abort === null);
   }
 

@@ -17,7 +17,7 @@ import {
   checkTtl,
   wrongType,
 } from "./arguments.js";
-import { bytesOf, contentField, fromBase64 } from "./content.js";
+import { bytesOf, contentField } from "./content.js";
 import { SteleError, rejection } from "./errors.js";
 
 export const TICKET_PREFIX = "stele_t_";
@@ -86,7 +86,9 @@ export function getOperation(name, index) {
     return namedOperation("get", name, "invalid-query");
   } catch (error) {
     if (error instanceof SteleError) return error;
-    throw new TypeError(`names[${index}]: ${/** @type {Error} */ (error).message}`);
+    throw new TypeError(`names[${index}]: ${/** @type {Error} */ (error).message}`, {
+      cause: error,
+    });
   }
 }
 
@@ -104,7 +106,7 @@ export function bulkOperation(given, index) {
         throw new TypeError('encoding must be "base64", or be left out');
       }
       return createOperation(
-        given.encoding ? fromBase64(checkText(given.content, "content")) : given.content,
+        given.encoding ? Uint8Array.fromBase64(checkText(given.content, "content")) : given.content,
         given.idempotency_key,
         given.ttl_seconds,
         checkBulkCreateFields(given),
@@ -124,7 +126,9 @@ export function bulkOperation(given, index) {
     return { ...options, ...namedOperation(op, name, "invalid-document") };
   } catch (error) {
     if (error instanceof SteleError) return error;
-    throw new TypeError(`operations[${index}]: ${/** @type {Error} */ (error).message}`);
+    throw new TypeError(`operations[${index}]: ${/** @type {Error} */ (error).message}`, {
+      cause: error,
+    });
   }
 }
 

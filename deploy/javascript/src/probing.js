@@ -7,7 +7,7 @@ import { sleep } from "./time.js";
 
 /** @type {Request} */
 export const PROBE = { method: "GET", path: "/probe", hedgeAs: "probe", accepts: () => true };
-// Every release rejects this read at once.
+// A server rejects this read at once.
 export const FALLBACK_PATH = "/documents";
 // How often a request checks the probe that it waits for, at first and at last.
 const POLL_MS_MIN = 1;

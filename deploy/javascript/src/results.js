@@ -2,7 +2,7 @@
 
 /** @import * as api from "../stele.mjs" */
 /** @import { Json } from "./types.js" */
-import { bytesOf, fromBase64 } from "./content.js";
+import { bytesOf } from "./content.js";
 
 // What console.log shows of a result. Logs must not get a content, checksum, key, ticket or handle.
 const LOGGED_FIELDS = [
@@ -27,8 +27,9 @@ export function isDocument(value) {
 
 /** @param {Json} value */
 export function isSubjectPage(value) {
-  const { documents, complete } = value ?? {};
-  return typeof complete === "boolean" && Array.isArray(documents) && documents.every(isDocument);
+  const { documents, secrets, recoverable, complete } = value ?? {};
+  const hasLists = [documents, secrets, recoverable].every(Array.isArray);
+  return typeof complete === "boolean" && hasLists && documents.every(isDocument);
 }
 
 /** @param {Json} value */
@@ -52,7 +53,8 @@ export function withAccessors(document) {
 export function withData(result) {
   /** @type {Uint8Array | undefined} */
   let data;
-  const decode = () => (result.encoding === "base64" ? fromBase64 : bytesOf)(result.content);
+  const decode = () =>
+    result.encoding === "base64" ? Uint8Array.fromBase64(result.content) : bytesOf(result.content);
   return Object.defineProperty(redacted(result), "data", { get: () => (data ??= decode()) });
 }
 

@@ -21,12 +21,11 @@ export class Timeout extends Error {}
 export async function withTimeout(ms, outer, task) {
   outer?.throwIfAborted();
   const controller = new AbortController();
+  /** @type {PromiseWithResolvers<never>} */
+  const { promise: aborted, reject } = Promise.withResolvers();
   /** @type {(reason: unknown) => void} */
-  let abort = () => {};
-  /** @type {Promise<never>} */
-  const aborted = new Promise((_, reject) => {
-    abort = (reason) => (reject(reason), controller.abort(reason));
-  });
+  const abort = (reason) => (reject(reason), controller.abort(reason));
+  // AbortSignal.any would cost ten times as much CPU time as this listener.
   const forward = () => abort(outer?.reason);
   const cancelTimer = startPatientTimer(ms, () =>
     abort(new Timeout(`timed out after ${Math.round(ms)} ms`)),
@@ -106,14 +105,13 @@ function afterMicrotasks(callback) {
  */
 export async function sleep(ms, signal = undefined) {
   signal?.throwIfAborted();
-  await new Promise((resolve) => {
-    const end = () => {
-      cancelTimer();
-      signal?.removeEventListener("abort", end);
-      resolve(undefined);
-    };
-    const cancelTimer = startTimer(ms, end);
-    signal?.addEventListener("abort", end);
-  });
+  /** @type {PromiseWithResolvers<void>} */
+  const { promise, resolve } = Promise.withResolvers();
+  const end = () => resolve();
+  const cancelTimer = startTimer(ms, end);
+  signal?.addEventListener("abort", end);
+  await promise;
+  cancelTimer();
+  signal?.removeEventListener("abort", end);
   signal?.throwIfAborted();
 }

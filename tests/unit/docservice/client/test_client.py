@@ -392,10 +392,10 @@ class Seen:
     def __init__(self, distance):
         self.distance = distance
         self.failures = self.tries = 0
-        self.suspect_until_s = self.rests_until_s = self.latency_s = 0.0
+        self.suspect_until_s = self.retry_after_until_s = self.latency_s = 0.0
 
     def rank(self, now_s):
-        rests = self.rests_until_s > now_s
+        rests = self.retry_after_until_s > now_s
         return self.suspect_until_s > now_s, rests, self.tries, self.distance
 
 
@@ -416,7 +416,7 @@ def test_server_selection_matches_the_reference_model(events, seed):
         endpoint = endpoints._all_endpoints[number]
         seen = known[endpoint]
         if event == "answers":
-            endpoints.answered(endpoint, value)
+            endpoints.record_response(endpoint, value)
             seen.failures, seen.suspect_until_s = 0, 0.0
             seen.latency_s += (value - seen.latency_s) * (0.2 if seen.latency_s else 1)
         elif event == "fails":
@@ -425,7 +425,7 @@ def test_server_selection_matches_the_reference_model(events, seed):
             seen.failures += 1
         elif event == "rests":
             endpoints.rests(endpoint, now_s + value)
-            seen.rests_until_s = max(seen.rests_until_s, now_s + value)
+            seen.retry_after_until_s = max(seen.retry_after_until_s, now_s + value)
         else:
             tried.append(endpoint)
             seen.tries += 1
@@ -435,8 +435,8 @@ def test_server_selection_matches_the_reference_model(events, seed):
         best = min(one.rank(now_s) for one in known.values())
         good = [one for one, seen in known.items() if seen.rank(now_s) == best]
         if best[1]:
-            until_s = min(known[one].rests_until_s for one in good)
-            assert (known[chosen].rests_until_s, wait_s) == (until_s, until_s - now_s)
+            until_s = min(known[one].retry_after_until_s for one in good)
+            assert (known[chosen].retry_after_until_s, wait_s) == (until_s, until_s - now_s)
         else:
             assert wait_s == 0.0
         assert chosen in good
@@ -449,7 +449,7 @@ def test_requests_are_spread_over_all_servers_except_the_slowest():
     """Otherwise all clients would send to the fastest server at the same time."""
     endpoints = Endpoints({"": [A, B, "http://c"]}, None, Random(1))
     for latency_s, endpoint in enumerate(endpoints._all_endpoints, 1):
-        endpoints.answered(endpoint, latency_s)
+        endpoints.record_response(endpoint, latency_s)
     assert {endpoints.choose(0.0)[0].url for _ in range(50)} == {A, B}
 
 
@@ -498,13 +498,13 @@ def test_session_sends_the_newest_token_that_it_has_for_the_document():
 def test_concurrent_requests_do_not_overwrite_session_tokens():
     """A read that finishes after a delete must not undo it. Only the newest tokens are kept."""
     session = Session()
-    session.note([ID], "created", brought="")
-    session.note([ID], "deleted", brought="created")
-    session.note([ID], "read", brought="created")
+    session.record_token([ID], "created", sent_tokens="")
+    session.record_token([ID], "deleted", sent_tokens="created")
+    session.record_token([ID], "read", sent_tokens="created")
     assert session.header([ID]) == "deleted,read"
-    session.note([ID], "all", brought="deleted,read")
+    session.record_token([ID], "all", sent_tokens="deleted,read")
     for number in range(AT_ONCE_MAX + 3):
-        session.note([ID], f"t{number}", brought="all")
+        session.record_token([ID], f"t{number}", sent_tokens="all")
         tokens = session.header([ID]).split(",")
         assert tokens == [f"t{one}" for one in range(number + 1)][-AT_ONCE_MAX:]
 
@@ -513,11 +513,11 @@ def test_session_tokens_that_exceed_the_header_limit_are_sent_over_several_reque
     """Otherwise they would never be sent: a response replaces only the tokens of its request."""
     session = Session()
     for number in range(8):
-        session.note([ID], f"{number}" * 1800, brought="")
+        session.record_token([ID], f"{number}" * 1800, sent_tokens="")
     for left in ("567", "234t", "01t"):
         sent = session.header([ID])
         assert [token[0] for token in sent.split(",")] == list(left)
-        session.note([ID], "t", brought=sent)
+        session.record_token([ID], "t", sent_tokens=sent)
     assert session.header([ID]) == "t"
 
 
@@ -532,7 +532,7 @@ def fit(session, ids):
 def test_the_session_header_stays_within_its_limits(notes):
     session = Session("a, b")
     for number, (document, length) in enumerate(notes):
-        session.note([f"{document}"], f"{number:04}".rjust(length, "x"), brought="")
+        session.record_token([f"{document}"], f"{number:04}".rjust(length, "x"), sent_tokens="")
     ids = [f"{number}" for number in range(51)]
     for header in (session.header(ids), session.token):
         assert len(header.split(",")) <= TOKENS_MAX
@@ -547,23 +547,23 @@ def test_the_session_header_stays_within_its_limits(notes):
 @pytest.mark.parametrize("over", [0, 1])
 def test_session_tokens_may_fill_the_header_exactly_to_its_limit(over):
     session = Session()
-    session.note(["one"], "x" * 2999, brought="")
-    session.note(["other"], "y" * (HEADER_CHARS_MAX - 3000 - 1 + over), brought="")
+    session.record_token(["one"], "x" * 2999, sent_tokens="")
+    session.record_token(["other"], "y" * (HEADER_CHARS_MAX - 3000 - 1 + over), sent_tokens="")
     assert fit(session, ["one", "other"]) == (over == 0)
     assert len(session.header(["one", "other"]).split(",")) == 2 - over
     session, ids = Session(), [f"{number}" for number in range(TOKENS_MAX + over)]
     for one in ids:
-        session.note([one], one, brought="")
+        session.record_token([one], one, sent_tokens="")
     assert fit(session, ids) == (over == 0)
 
 
 def test_a_result_without_an_id_keeps_what_the_session_knows_of_its_key():
     """A bulk read of a deleted key reports no id, so the client has only the placeholder."""
     session = Session()
-    session.note_ids({"name": "id"})
-    session.note(["id"], "token", brought="")
-    session.note_ids({"name": "key name"})
-    session.note_recent({"key name": False}, 0.0)
+    session.record_ids({"name": "id"})
+    session.record_token(["id"], "token", sent_tokens="")
+    session.record_ids({"name": "key name"})
+    session.record_existence({"key name": False}, 0.0)
     assert session.header(["key name"]) == "token"
     assert all(session.is_older(name, 1.0, exists=True) for name in ("id", "key name"))
 
@@ -572,14 +572,14 @@ def test_a_session_evicts_the_oldest_documents():
     """One document's key may equal another document's id."""
     session = Session()
     for number in range(DOCUMENTS_MAX + 1):
-        session.note([f"{number}"], f"t{number}", brought="")
-    session.note_ids({f"{number}": "" for number in range(RECENT_MAX + 1)} | {"1": "other"})
-    session.note_recent({f"{number}": True for number in range(RECENT_MAX + 1)}, 0.0)
+        session.record_token([f"{number}"], f"t{number}", sent_tokens="")
+    session.record_ids({f"{number}": "" for number in range(RECENT_MAX + 1)} | {"1": "other"})
+    session.record_existence({f"{number}": True for number in range(RECENT_MAX + 1)}, 0.0)
     assert len(session._ids_by_key) == len(session._existence_cache) == RECENT_MAX
     assert [session.header([one]) for one in ("0", "1", "other")] == ["", "t1", ""]
     known = [session.is_older("1", at_s, exists=False) for at_s in (RECENT_S - 1, RECENT_S)]
     assert known == [True, False]
-    session.note(["1"], "newer", brought="")
+    session.record_token(["1"], "newer", sent_tokens="")
     session.forget("t1,t2")
     assert [session.header([one]) for one in ("1", "2", "3")] == ["", "", "t3"]
 
@@ -670,7 +670,7 @@ def test_bulk_requests_in_an_explicit_session_use_smaller_batches():
 def test_bulk_request_is_split_into_batches_whose_session_tokens_fit_in_the_header():
     session, ids = Session(), [f"{ID[:-1]}{number}" for number in range(10)]
     for one in ids:
-        session.note([one], one * 50, brought="")
+        session.record_token([one], one * 50, sent_tokens="")
     operations = ({"op": "get", "id": one} for one in ids)
     batches = [[one["id"] for one in batch] for batch in wire.batched(operations, session, 9)]
     assert [len(batch) for batch in batches] == [3, 3, 3, 1]

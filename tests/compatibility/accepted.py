@@ -1,21 +1,30 @@
-"""The differences from a release that are intended.
+"""The intended changes that a program of the last release can notice.
 
-Only the correction of a wrong result belongs here. Each pattern matches the start of a line of
-``differences.compare``, with the wildcards of fnmatch, and must match at least one.
+Each one quotes some words of its upgrade step, which must stand under "Upgrade steps" in the first
+section of CHANGELOG.md. An entry that is not needed fails the comparison, so a release empties both
+lists.
 """
 
-#: By release: each pattern, and its reason.
-ACCEPTED = {
-    "89b40ba6": {
-        "get of nothing under fake timers, *: failed with no-response, and fails with not-found": (
-            "A response that has arrived wins over a timeout that is due at the same time."
-        ),
-    },
-    "4734d9cc": {
-        "create with *: outcome.result.replayed was True,": "The client had met its own hedge.",
-        "* under fake timers, *: failed with no end,": "The call outlasted its deadline.",
-        "get of nothing *: failed with *, and fails with [Nn]ot*[Ff]ound": (
-            "The client lost the response under gevent, fake timers or a stub of fetch."
-        ),
-    },
-}
+from typing import Final, NamedTuple
+
+
+class Difference(NamedTuple):
+    """A changed outcome of some probes."""
+
+    #: Matches the start of a line of ``differences.compare``, with the wildcards of fnmatch.
+    pattern: str
+    upgrade_step: str
+
+
+class Edit(NamedTuple):
+    """A change that an upgrade step demands of the released manual's examples or their tests."""
+
+    #: The file's path in the released tree.
+    file: str
+    old: str
+    new: str
+    upgrade_step: str
+
+
+DIFFERENCES: Final[tuple[Difference, ...]] = ()
+EDITS: Final[tuple[Edit, ...]] = ()

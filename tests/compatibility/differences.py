@@ -2,15 +2,19 @@
 
 Rules
 -----
-1. A probe that has failed may start to succeed, but must not fail in another way.
+1. A probe must succeed or fail as before. The manual promises errors too, such as that of a second
+   take. Only the kind of a failure counts, and not its message.
 2. An object may gain fields, and null may become anything.
 3. The items of two lists are compared as far as both have any.
 """
 
+from collections.abc import Iterator, Mapping
+from typing import Any
+
 from tests.compatibility.probes.outcomes import FAILURE, has_failed
 
 
-def compare(released, current):
+def compare(released: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
     """Return a line for each difference between two recordings."""
     return [
         f"{probe}: {difference}"
@@ -19,16 +23,18 @@ def compare(released, current):
     ]
 
 
-def _compare_outcomes(old, new):
-    if not has_failed(new):
-        return [] if has_failed(old) else _compare_values(old, new, "outcome")
-    if has_failed(old) and old[FAILURE] == new[FAILURE]:
-        return []
-    before = f"failed with {old[FAILURE]}" if has_failed(old) else "worked"
-    return [f"{before}, and fails with {new[FAILURE]} ({new['message']!r})"]
+def _compare_outcomes(old: Any, new: Any) -> Iterator[str]:
+    before, now = (
+        f"failure {each[FAILURE]}" if has_failed(each) else "success" for each in (old, new)
+    )
+    if before != now:
+        message = (new if has_failed(new) else old)["message"]
+        yield f"was {before}, and is {now} ({message!r})"
+    elif not has_failed(new):
+        yield from _compare_values(old, new, "outcome")
 
 
-def _compare_values(old, new, path):
+def _compare_values(old: Any, new: Any, path: str) -> Iterator[str]:
     if isinstance(old, dict) and isinstance(new, dict):
         for name, value in old.items():
             if name in new:

@@ -35,7 +35,7 @@ def test_object_may_gain_a_field_but_not_lose_one(value):
         ({}, failure(1, "no"), True),
         (failure(1, "no"), failure(2, "no"), True),
         (failure(1, "no"), failure(1, "reworded"), False),
-        (failure(1, "no"), {}, False),
+        (failure(1, "no"), {}, True),
     ],
 )
 def test_only_breaking_changes_are_differences(old, new, breaks):

@@ -1,19 +1,24 @@
 // Makes the calls of calls.py with the JavaScript client, and prints their results as JSON.
 
-import { PATIENT, evaluator, failure, plans, Stele } from "./setup.mjs";
+import { json } from "node:stream/consumers";
 
-const real = fetch;
-globalThis.fetch = new Function("real", `return ${process.argv[3]}`)(real);
+const { Stele } = await import(process.argv[2]);
 
-async function run({ url, steps: [preparation, call], has_default_attempts }) {
-  const options = has_default_attempts ? { deadlineMs: PATIENT.deadlineMs } : PATIENT;
-  const [client, evaluate] = [new Stele(url, options), evaluator()];
-  const startedAt = performance.now();
-  // A client hedges only after its first response.
-  await evaluate(client, "c.create(T)");
-  const prepared = await evaluate(client, preparation);
-  await real(`${url}/arm/${(performance.now() - startedAt) / 1000}`);
-  return { result: (await evaluate(client, call, prepared)) ?? null };
+async function run({ url, steps: [preparation, call] }) {
+  const client = new Stele(url, { deadlineMs: 120_000, tryTimeoutMs: 60_000 });
+  const key = crypto.randomUUID();
+  const evaluate = (code, prepared) =>
+    new Function("c", "T", "K", "p", `return ${code}`)(client, "the-content", key, prepared);
+  // A client hedges and probes only after its first response.
+  await evaluate("c.create(T)");
+  const prepared = await evaluate(preparation);
+  await fetch(`${url}/arm`);
+  return { result: (await evaluate(call, prepared)) ?? null };
 }
 
+function failure({ code, name, outcome, message }) {
+  return { "<failure>": `${code ?? name} ${outcome}`, message };
+}
+
+const plans = await json(process.stdin);
 console.log(JSON.stringify(await Promise.all(plans.map((plan) => run(plan).catch(failure)))));

@@ -4,7 +4,6 @@ import inspect
 import json
 import logging
 import sys
-import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -16,27 +15,20 @@ import stele
 from tests.compatibility.probes.outcomes import CONTENT, PATIENCE_S, attempt, new_key
 
 _THREADS = 16
+_OPTIONS = {"deadline_s": PATIENCE_S, "retrying": stele.Retrying(try_timeout_s=PATIENCE_S / 2)}
 
 
 def main(kind):
     logging.disable()
     plans = json.load(sys.stdin)
     call = partial(attempt, _call_async if kind == "AsyncClient" else _call_blocking)
-    if kind == "Client in turn":
-        results = list(map(call, plans))
-    else:
-        with ThreadPoolExecutor(_THREADS) as pool:
-            results = list(pool.map(call, plans))
+    with ThreadPoolExecutor(_THREADS) as pool:
+        results = list(pool.map(call, plans))
     print(json.dumps(results))
 
 
-def _options(plan):
-    attempts = {} if plan["has_default_attempts"] else {"try_timeout_s": PATIENCE_S / 2}
-    return {"deadline_s": PATIENCE_S, "retrying": stele.Retrying(**attempts)}
-
-
 def _call_blocking(plan):
-    with closing(stele.Client(plan["url"], **_options(plan))) as client:
+    with closing(stele.Client(plan["url"], **_OPTIONS)) as client:
         try:
             _call(client, plan).send(None)
         except StopIteration as stop:
@@ -48,7 +40,7 @@ def _call_async(plan):
     import asyncio
 
     async def run():
-        async with stele.AsyncClient(plan["url"], **_options(plan)) as client:
+        async with stele.AsyncClient(plan["url"], **_OPTIONS) as client:
             return await _call(client, plan)
 
     return asyncio.run(run())
@@ -62,10 +54,9 @@ async def _call(client, plan):
         return await value if inspect.isawaitable(value) else value
 
     preparation, call = plan["steps"]
-    started_s = time.monotonic()
-    # A client hedges only after its first response.
+    # A client hedges and probes only after its first response.
     await evaluate("c.create(T)")
     names["p"] = await evaluate(preparation)
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    direct.open(f"{plan['url']}/arm/{time.monotonic() - started_s}").close()
+    direct.open(f"{plan['url']}/arm").close()
     return {"result": msgspec.to_builtins(await evaluate(call))}

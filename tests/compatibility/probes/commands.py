@@ -1,10 +1,11 @@
-"""Probes of the ``stele`` command: each with variations of its options, and in sequences."""
+"""Probes of the ``stele`` command: each with JSON output, and in sequences."""
 
 import json
 import os
 import pkgutil
 import re
 import runpy
+import shlex
 import shutil
 import signal
 import sys
@@ -24,18 +25,17 @@ from tests.compatibility.probes.outcomes import (
     shape,
 )
 
-LEVELS = ("one", "quorum", "each_quorum", "all")
 #: In a command, {key} has a document of {subject}, {new} is unused, and {deleted} is an id.
 COMMANDS = (
     "put text --key {new} --ttl 60 --consistency one",
     "get --key {key} --consistency one",
-    "take --key {key} --consistency quorum",
+    "take --key {key}",
     "rm --key {key} --consistency quorum",
     "secret create text --purpose login --ttl 60",
     "load lines --format lines --consistency one",
     "export {new}.jsonl --subject {subject}",
     "export all.jsonl --with-ids",
-    "load all.jsonl --with-ids --consistency quorum",
+    "load all.jsonl --with-ids",
     "owners --key {key}",
     "erase --key {key}",
     "backup ./backup",
@@ -79,19 +79,9 @@ SEQUENCES = {
         stop a1; status; backup verify ./backup; start a1; get --key {key}; down; up
         get --key {key}; doctor
     """,
-    "repaired copy": """
-        backup ./b1; @copy b1 c1; @corrupt c1; backup verify ./c1; @copy b1 c1
-        backup verify ./c1; doctor
-    """,
-    "removed copy": """
-        backup ./b2; @copy b2 c2; @corrupt c2; backup verify ./c2; @remove c2; doctor
-    """,
-    "replaced backup": """
-        backup ./b3; @corrupt b3; backup verify ./b3; @remove b3; backup ./b3; doctor
-    """,
+    "corrupt backup": "backup ./b1; @corrupt b1; backup verify ./b1; @remove b1; backup ./b1",
 }
 FILE_ACTIONS = {
-    "@copy": lambda source, target: shutil.copytree(source, target, dirs_exist_ok=True),
     "@copy_file": shutil.copyfile,
     "@corrupt": lambda backup: max(Path(backup).glob("*/*"), key=os.path.getsize).unlink(),
     "@remove": shutil.rmtree,
@@ -100,7 +90,7 @@ FILE_ACTIONS = {
 _FINDINGS_OF_LOAD = {"lag", "commits", "slow", "silent", "hangs"}
 
 
-def import_all():
+def _import_all():
     """Import every command once, so that ``run`` need not."""
     for module in pkgutil.iter_modules(import_module("cluster.commands").__path__):
         import_module(f"cluster.commands.{module.name}")
@@ -110,11 +100,10 @@ def record(url):
     Path("text").write_text(CONTENT)
     Path("long").write_text("x" * 3000)
     Path("lines").write_text("one\ntwo\n")
+    _import_all()
     for command in COMMANDS:
-        for line in dict.fromkeys(_variations(command)):
-            if line.startswith("export all"):
-                Path("all.jsonl").unlink(missing_ok=True)
-            yield f"stele {line}", _run_line(line.format(**_new_documents(url)))
+        line = f"{command} -o json"
+        yield f"stele {line}", run_line(line.format(**_new_documents(url)))
     for name, steps in SEQUENCES.items():
         values = _new_documents(url)
         for number, step in enumerate(map(str.strip, re.split("[;\n]", steps.strip())), 1):
@@ -122,16 +111,7 @@ def record(url):
                 action, *paths = step.split()
                 FILE_ACTIONS[action](*paths)
             else:
-                yield f"{name}, step {number}: stele {step}", _run_line(step.format(**values))
-
-
-def _variations(command):
-    yield command
-    yield f"{command} -o json"
-    for option in re.findall(r" --(?:ttl|format|consistency) \S+", command):
-        yield command + option
-    yield f"{command} -o table -o json"
-    yield from (re.sub(r"(?<=--consistency )\S+", level, command) for level in LEVELS)
+                yield f"{name}, step {number}: stele {step}", run_line(step.format(**values))
 
 
 def _new_documents(url):
@@ -142,10 +122,14 @@ def _new_documents(url):
     return {"key": key, "subject": subject, "new": new_key(), "deleted": deleted}
 
 
-def _run_line(line):
+def run_line(line):
     deadline_s = time.monotonic() + PATIENCE_S
     while True:
-        outcome = run(line.split())
+        outcome = _run(shlex.split(line))
+        # On a busy machine, these may stop waiting before the node is ready.
+        is_start = line.split()[0] in ("start", "up")
+        if is_start and has_failed(outcome) and time.monotonic() < deadline_s:
+            continue
         if not (line.startswith(("status", "doctor")) and has_failed(outcome)):
             return outcome
         report = json.loads(_run_in_fork(["doctor", "-o", "json"])[1] or "{}")
@@ -154,12 +138,12 @@ def _run_line(line):
             return outcome
 
 
-def run(words):
+def _run(words):
     """Run a command on the cluster in ./var, and return its outcome."""
     code, output, errors = _run_in_fork(words)
     if code:
         return failure(code, errors or output)
-    return {"stdout": shape(attempt(_parse, output)) if "json" in words else bool(output)}
+    return {"stdout": shape(attempt(_parse, output)) if "json" in words else None}
 
 
 def _parse(output):

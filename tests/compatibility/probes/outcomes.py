@@ -32,7 +32,9 @@ def attempt(function, *arguments):
     try:
         return function(*arguments)
     except Exception as error:  # noqa: BLE001 (it is the outcome)
-        return failure(type(error).__name__, str(error))
+        return failure(
+            f"{type(error).__name__} {getattr(error, 'outcome', '')}".strip(), str(error)
+        )
 
 
 def new_key():

@@ -1,22 +1,23 @@
 """The client's shared-state lock, and a helper that runs calls in the background.
 
-Threads and events are created through the ``threading`` module when they are needed, so that they
-are cooperative in a program that gevent has patched.
+Threads are started through the ``_thread`` module when they are needed, so that they are
+cooperative in a program that gevent has patched.
 """
 
+import _thread
 import os
 import sys
-import threading
 from collections.abc import Callable
 from contextvars import copy_context
 from typing import Final
 
 from docservice.client import greenlets
+from docservice.client.locks import Lock, ThreadEvent, new_event
 
 #: Guards the sessions, retry budgets and token calls of all clients. No IO is done while it is
 #: held. It is reentrant because a signal handler may use a client. It is held during a fork, so
 #: that the child inherits neither a half-updated session nor a lock held by another thread.
-STATE_LOCK: Final = threading.RLock()
+STATE_LOCK: Final = Lock()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=STATE_LOCK.acquire,
@@ -36,7 +37,7 @@ class BackgroundCall[T]:
         self._function = function
         self._context = copy_context()
         self._is_greenlet = greenlets.is_needed() and not may_block
-        self._done_event = greenlets.new_event() if self._is_greenlet else threading.Event()
+        self._done_event = new_event() if self._is_greenlet else ThreadEvent()
         self._pid = os.getpid()
         self._error: BaseException | None = None
         self._result: T
@@ -46,11 +47,9 @@ class BackgroundCall[T]:
         if self._is_greenlet:
             sys.modules["gevent"].spawn(self._run, on_done)
             return self
-        thread = threading.Thread(
-            target=self._run, args=[on_done], name="stele-client", daemon=True
-        )
         try:
-            thread.start()
+            # An interrupted ``Thread.start`` can leave a lock held that all later threads need.
+            _thread.start_new_thread(self._run, (on_done,))
         except RuntimeError:
             # No thread starts at exit, when a log handler may still write documents.
             self._run(on_done)
@@ -63,7 +62,7 @@ class BackgroundCall[T]:
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for the call, and return whether it has finished."""
-        return self._done_event.wait(min(timeout_s, threading.TIMEOUT_MAX))
+        return self._done_event.wait(min(timeout_s, _thread.TIMEOUT_MAX))
 
     def result(self) -> T:
         """Return the result of the finished call, or raise its exception."""

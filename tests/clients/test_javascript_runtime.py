@@ -240,3 +240,67 @@ def test_errors_do_not_repeat_a_credential_in_the_wrong_place():
     }
     """
     run(program, "http://127.0.0.1:1")
+
+
+def test_aborted_call_throws_its_reason_with_an_outcome(proxy):
+    program = """
+const client = new Stele(urls, patient), errorOf = (call) => call.catch((error) => error);
+const early = AbortSignal.abort();
+assert.equal(await errorOf(client.create("text", { signal: early })), early.reason);
+assert.equal(early.reason.outcome, "not_applied");
+assert.equal(await errorOf(client.create("text", { signal: AbortSignal.abort("why") })), "why");
+
+const abortingAfter = (count, respond) => {
+  const controller = new AbortController();
+  globalThis.fetch = async (...request) => {
+    const response = await respond(...request);
+    if (--count === 0) controller.abort();
+    return response;
+  };
+  return { signal: controller.signal };
+};
+const sent = abortingAfter(1, send);
+assert.equal(await errorOf(client.put("text", { key, ...sent })), sent.signal.reason);
+assert.equal(sent.signal.reason.outcome, "unknown");
+// A call that has sent nothing must not hide the other one's effect.
+assert.equal((await errorOf(client.create("text", sent))).outcome, "unknown");
+
+const waiting = new AbortController(), token = () => new Promise(() => waiting.abort());
+const unsent = new Stele(urls, { token }).take({ key }, { signal: waiting.signal });
+assert.equal((await errorOf(unsent)).outcome, "not_applied");
+"""
+    run(program, proxy.url)
+
+
+def test_http2_connection_is_replaced_if_it_is_dead_but_not_if_it_is_slow(tmp_path):
+    program = """
+const { createSecureServer } = await import("node:http2"), net = await import("node:net");
+const pem = (await import("node:fs")).readFileSync(urls[0]), sockets = [];
+process.env.NODE_TLS_REJECT_UNAUTHORIZED = "0";
+const server = createSecureServer({ key: pem, cert: pem }, (request, response) => {
+  if (request.url.includes("slow")) return;
+  response.writeHead(404, { "Content-Type": "application/problem+json" });
+  response.end(JSON.stringify({ code: "not-found", title: "", outcome: "not_applied" }));
+});
+await once(server.listen(0, "127.0.0.1"), "listening");
+const firewall = net.createServer((socket) => {
+  sockets.push(socket);
+  socket.on("error", () => {}).pipe(net.connect(server.address().port, "127.0.0.1")).pipe(socket);
+});
+await once(firewall.listen(0, "127.0.0.1"), "listening");
+const url = `https://127.0.0.1:${firewall.address().port}`;
+const works = (options) => assert.rejects(new Stele(url, options).get({ key }), { code: "not-found" });
+const [[session]] = await Promise.all([once(server, "session"), works(patient)]);
+
+const slow = new Stele(url, { deadlineMs: 50 }).get({ key: "slow" });
+await Promise.all([once(session, "ping"), assert.rejects(slow, { code: "no-response" })]);
+await works(patient);
+assert.equal(sockets.length, 1);
+
+sockets[0].unpipe();
+await works({ deadlineMs: 30000, tryTimeoutMs: 1000 });
+assert.ok(sockets.length > 1);
+"""
+    own = credentials("a1")
+    (tmp_path / "server.pem").write_text(own.key + own.certificate)
+    run(program, tmp_path / "server.pem")

@@ -4,7 +4,7 @@
 /** @import { Call, Operation, Shared } from "./types.js" */
 /** @import { Session } from "./session.js" */
 import { Dispatch } from "./dispatch.js";
-import { SteleError, failedResult } from "./errors.js";
+import { SteleError, failedResult, withAbortOutcome } from "./errors.js";
 import { backoffMs, isConclusive, isTransient } from "./policy.js";
 import { bulkRequest } from "./requests.js";
 import { redacted, withAccessors } from "./results.js";
@@ -100,6 +100,8 @@ async function backOff({ budget }, call, retry) {
   const waitMs = backoffMs(retry, Math.random());
   if (performance.now() + waitMs >= call.deadline || budget.state !== "available") return false;
   budget.spend();
-  await sleep(waitMs, call.signal);
+  await sleep(waitMs, call.signal).catch((error) => {
+    throw withAbortOutcome(error, call);
+  });
   return true;
 }

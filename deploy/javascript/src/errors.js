@@ -1,7 +1,7 @@
 // The error of a failed request, and the errors that the client builds itself.
 
 /** @import * as api from "../stele.mjs" */
-/** @import { Json } from "./types.js" */
+/** @import { Call, Json } from "./types.js" */
 /** @import { Server } from "./policy.js" */
 
 // Marks the errors of every copy of this module.
@@ -118,6 +118,22 @@ export function responseError(server, { ok, status, headers, type }, value) {
     detail,
     outcome: "not_applied",
   });
+}
+
+/**
+ * Return an exception of a call. If it is the reason of the call's signal, it gets an `outcome`.
+ * Programs recognise the reason by its identity, so it is not wrapped. Several calls may share it,
+ * and one that may have taken effect decides for all.
+ * @param {unknown} error
+ * @param {Call} call
+ */
+export function withAbortOutcome(error, { signal, effects }) {
+  if (signal?.aborted && error === signal.reason && typeof error === "object" && error) {
+    // Unlike an assignment, this does not throw for a frozen reason.
+    if (effects.count) Reflect.set(error, "outcome", "unknown");
+    else if (!("outcome" in error)) Reflect.set(error, "outcome", "not_applied");
+  }
+  return error;
 }
 
 /** @param {SteleError} cause */

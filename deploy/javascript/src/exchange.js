@@ -1,7 +1,9 @@
 // Sends one request with fetch, and finds out whether a failed one has left the process.
 
+/** @import { Http2Session } from "./liveness.js" */
 /** @import { Server } from "./policy.js" */
 import { NO_RESPONSE, SteleError, unsent } from "./errors.js";
+import { closeIfDead } from "./liveness.js";
 import { Timeout, sleep, startPatientTimer, withTimeout } from "./time.js";
 
 // By this header, the client recognises its own request among those that Node reports.
@@ -19,7 +21,14 @@ const CERTIFICATE_REMEDIES = {
  * A request of undici.
  * @typedef {{ origin: string, headers: unknown, abort: unknown, aborted: boolean }} NodeRequest
  */
-/** @typedef {(message: { request: NodeRequest }) => void} Listener */
+/**
+ * The fields of all messages that the client listens to.
+ * @typedef {object} Message
+ * @property {NodeRequest} request
+ * @property {{ session?: Http2Session }} stream
+ * @property {Record<string, string>} headers
+ */
+/** @typedef {(message: Message) => void} Listener */
 /** @typedef {Record<"subscribe" | "unsubscribe", (listener: Listener) => void>} Channel */
 
 /**
@@ -47,6 +56,11 @@ export class Delivery {
       const delivery = Delivery.#of(request);
       if (delivery) delivery.#isWritten = true;
     },
+    "http2.client.stream.created": ({ stream, headers }) => {
+      const name = Object.keys(headers).find(isAttemptHeader);
+      const delivery = name && Delivery.#observed.get(headers[name]);
+      if (delivery) delivery.http2Session = stream.session;
+    },
   };
   // The time separates the copies of this module. Next.js forbids random numbers in a prerender.
   #id = `${performance.now()}-${Delivery.#count++}`;
@@ -56,6 +70,11 @@ export class Delivery {
   #isWritten = false;
   #send = fetch;
   #serverUrl;
+  /**
+   * The connection that has carried the request, if it speaks HTTP/2.
+   * @type {Http2Session | undefined}
+   */
+  http2Session;
 
   /** @param {string} serverUrl */
   constructor(serverUrl) {
@@ -81,7 +100,7 @@ export class Delivery {
    */
   static #of({ headers }) {
     if (!Array.isArray(headers)) return undefined;
-    const at = headers.findIndex((name) => name?.toLowerCase?.() === ATTEMPT_HEADER.toLowerCase());
+    const at = headers.findIndex(isAttemptHeader);
     return at < 0 ? undefined : Delivery.#observed.get(headers[at + 1]);
   }
 
@@ -155,6 +174,11 @@ export class Delivery {
   }
 }
 
+/** @param {any} name */
+function isAttemptHeader(name) {
+  return name?.toLowerCase?.() === ATTEMPT_HEADER.toLowerCase();
+}
+
 /** @param {NodeRequest | undefined} request */
 function isConnecting(request) {
   return request?.abort === null && !request.aborted;
@@ -188,6 +212,8 @@ export async function exchange(server, url, init, { timeoutMs, connectMs = timeo
       return { response, text: await response.text() };
     });
   } catch (/** @type {any} */ cause) {
+    // This includes an attempt that its caller or a hedge has cut short, as all of them may be.
+    if (delivery.http2Session) closeIfDead(delivery.http2Session);
     signal?.throwIfAborted();
     if (!response && !delivery.isSeen && !isNetworkFailure(cause)) throw cause;
     // A wrapper of fetch that drops the signal would still send the request, once it can connect.

@@ -123,7 +123,7 @@ await assert.rejects(client.put("a", {{ key }}), {{ outcome: "{outcome}" }});
 def test_runtime_that_reveals_nothing_probes_an_idle_server_and_fails_over(proxy):
     """This is how a browser behaves, whose only error is a TypeError without a cause."""
     program = """
-delete process.getBuiltinModule;
+delete process.versions.undici;
 globalThis.fetch = (...args) => send(...args).catch(() => { throw new TypeError("failed"); });
 const client = new Stele(urls, { ...patient, tryTimeoutMs: 300 });
 await client.put("code", { key });
@@ -289,7 +289,8 @@ const firewall = net.createServer((socket) => {
 });
 await once(firewall.listen(0, "127.0.0.1"), "listening");
 const url = `https://127.0.0.1:${firewall.address().port}`;
-const works = (options) => assert.rejects(new Stele(url, options).get({ key }), { code: "not-found" });
+const works = (options) =>
+  assert.rejects(new Stele(url, options).get({ key }), { code: "not-found" });
 const [[session]] = await Promise.all([once(server, "session"), works(patient)]);
 
 const slow = new Stele(url, { deadlineMs: 50 }).get({ key: "slow" });

@@ -98,7 +98,6 @@ upgrade:
   # Set this to the new cluster format (see docs/reference/earlier-releases.md) to enable the new
   # release's features.
   # It runs `stele upgrade finalize`, after which you cannot roll back to the previous image.
-  # If the volumes are too old for the image, it also lets them be migrated once all pods restart.
   finalizeFormat: 0
 
 # Replaces the CA, all certificates and the secret that signs tokens. Rotations are numbered from 1.
@@ -275,6 +274,3 @@ jobs:
   podLabels: {}
   podAnnotations: {}
   affinity: {}
-
-# Do not change. The templates use it to detect `--reuse-values` upgrades from chart 0.1.0.
-valuesVersion: 2

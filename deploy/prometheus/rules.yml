@@ -124,8 +124,8 @@ groups:
           do: "Check `stele status`. If the node is down, its last log line has the reason; run `stele start {{ $labels.node }}`. If it hangs, run `stele restart {{ $labels.node }}`."
       - alert: SteleNodeRestarting
         # A node that keeps crashing is never down for long enough to trigger SteleNodeDown.
-        # Scrapes can miss every outage, but not the new start time. Nodes of releases up to 0.4
-        # do not export their start time.
+        # Scrapes can miss every outage, but not the new start time. The second clause finds a node
+        # that keeps becoming unreachable without a restart.
         expr: |
           changes(process_start_time_seconds{job="stele"}[15m]) > 3 and stele:expected_nodes:up
           or changes(stele:expected_nodes:up[15m]) > 6

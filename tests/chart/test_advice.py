@@ -236,7 +236,7 @@ def test_commands_run_in_the_pods_own_region_whatever_the_host_names():
 def test_controller_messages_name_no_temporary_file(monkeypatch):
     def fail(words, cluster):
         files = [word.partition("=")[2] for word in words if "=" in word]
-        text = f"{' '.join(files)} {cluster}/ca.key in {cluster}: `stele --cluster {cluster} top`"
+        text = f"{' '.join(files)} {cluster}/ca.key in {cluster}: `stele top`"
         return text, text
 
     monkeypatch.setattr(cli, "stele", fail)

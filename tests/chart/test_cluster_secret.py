@@ -100,15 +100,6 @@ def test_chart_does_not_create_a_new_cluster_when_its_secret_is_lost():
             check_can_create(PROD, stamps, running=running, stamp=stamp)
 
 
-def test_saved_certificate_host_names_are_discarded_if_a_node_file_changed(files):
-    """Regression: during a rollback, chart 0.1.0 renewed the certificates with fewer names."""
-    state = State(names=["docs.prod.svc.cluster.local"], rights={"shop": ["/read"]})
-    data = Cluster(files, state, unpacked=True).to_secret()
-    assert Cluster.from_secret(data).state == state
-    data["docs-1.stele"] += "\n"
-    assert Cluster.from_secret(data).state == replace(state, names=[])
-
-
 def test_pods_do_not_get_the_ca_private_key(files):
     key = tomllib.loads(files["ca.key"])["key"].splitlines()[1]
     published = unpack(Cluster(files, State()).for_pods(PROD))

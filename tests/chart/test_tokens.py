@@ -35,7 +35,7 @@ def test_a_missing_or_revoked_token_is_replaced(token):
 
 
 def test_token_with_more_scopes_than_configured_is_revoked_even_if_the_config_is_unchanged():
-    """Regression: during a rollback, chart 0.1.0 issues tokens without updating the record."""
+    """The record may be older than the token."""
     token = Token(WIDE, NOW_S - 5)
     changes = changes_for(READ, READ, token, revoked_s=0, now_s=NOW_S)
     assert changes == [Change.REVOKE, Change.ISSUE]

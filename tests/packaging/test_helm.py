@@ -19,7 +19,9 @@ from docservice.http.server.parser import HEADER_LINE_BYTES_MAX
 from kvnode.views.chart import HelmRelease
 from scripts.kubernetes import runbook
 from scripts.package import ROOT, run
+from scripts.stage.releases import LAST_RELEASE
 from tests.prometheus.deployed import alerts
+from tests.support.released_tree import released_tree
 
 # Both are development dependencies, which `make test` does not install.
 kubernetes_validate = pytest.importorskip("kubernetes_validate")
@@ -450,12 +452,9 @@ def test_immutable_statefulset_fields_are_unchanged_since_the_first_chart_versio
     assert (spec["serviceName"], spec["podManagementPolicy"]) == ("docs-nodes", "Parallel")
 
 
-def test_pods_also_set_the_deprecated_service_account_field_so_that_rollbacks_work():
-    """Regression: the API server set the alias, which then outlived a rollback to chart 0.1.0."""
+def test_pods_use_the_accounts_of_the_release():
     specs = [spec for spec in pod_specs(rendered(*RELEASED)) if "serviceAccountName" in spec]
     assert {spec["serviceAccountName"] for spec in specs} == ACCOUNTS
-    for spec in specs:
-        assert spec.get("serviceAccount") == spec["serviceAccountName"]
 
 
 S3 = "backup.url=s3://b/new"
@@ -498,16 +497,11 @@ def test_nodes_get_neither_the_role_for_backups_nor_the_role_for_restores():
     } == {"docs-node": None, "docs-backup": {"role": "backup"}, "docs-members": {"role": "restore"}}
 
 
-def test_helm_upgrade_with_reuse_values_uses_the_defaults_for_newly_added_values(tmp_path):
+def test_helm_upgrade_can_reuse_the_values_of_the_last_release(tmp_path):
     """`helm upgrade --reuse-values` renders with the installed chart's values.yaml."""
     chart = shutil.copytree(CHART, tmp_path / "stele")
-    values = yaml.safe_load((CHART / "values.yaml").read_text())
-    keys = "nodes image storage resources tokens names service ingress config backup serviceMonitor"
-    old = {key: values[key] for key in (*keys.split(), "nodeSelector", "tolerations")}
-    old["image"] = {key: old["image"][key] for key in ("name", "pullPolicy", "pullSecrets")}
-    del old["backup"]["url"], old["backup"]["serviceAccount"]
-    del old["service"]["loadBalancerSourceRanges"]
-    (chart / "values.yaml").write_text(json.dumps(old))
+    released = released_tree(LAST_RELEASE.commit, tmp_path, "deploy/helm/values.yaml")
+    shutil.copy(released / "deploy/helm/values.yaml", chart)
     assert rendered(*RELEASED, chart=chart) == rendered(*RELEASED)
 
 

@@ -67,8 +67,6 @@ def _without_partitioning(text: str) -> str:
 
 
 def _name_secret(text: str, directory: str) -> str:
-    # The image of release 0.4 and earlier puts the directory into the commands that it suggests.
-    text = text.replace(f" --cluster {directory}", "")
     return text.replace(f"{directory}/", "").replace(directory, "the cluster's Secret")
 
 

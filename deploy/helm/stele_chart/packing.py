@@ -13,18 +13,8 @@ import zlib
 from collections.abc import Mapping
 from typing import Final
 
-#: Kubernetes' limit for the data of a Secret.
-SECRET_BYTES_MAX: Final = 1024 * 1024
 _KEY: Final = "node-files"
 _NODE_FILE: Final = re.compile(r".+-[0-9]+\.stele")
-
-
-def is_node_file(name: str) -> bool:
-    return _NODE_FILE.fullmatch(name) is not None
-
-
-def size_of(data: Mapping[str, str]) -> int:
-    return sum(len(text.encode()) for text in data.values())
 
 
 def split_credentials(text: str) -> tuple[str, str]:
@@ -37,7 +27,7 @@ def pack(data: Mapping[str, str]) -> dict[str, str]:
     """Return a Secret's data with its node files packed."""
     parts: dict[str, int] = {}
     files = {}
-    for name in sorted(filter(is_node_file, data)):
+    for name in sorted(filter(_NODE_FILE.fullmatch, data)):
         shared, credentials = split_credentials(data[name])
         # `stele` names the node in a comment on the first line.
         pieces = (*shared.partition("\n"), credentials)
@@ -50,6 +40,7 @@ def pack(data: Mapping[str, str]) -> dict[str, str]:
 def unpack(data: Mapping[str, str]) -> dict[str, str]:
     """Return a Secret's data with complete node files. Raises ValueError if it is corrupt."""
     if _KEY not in data:
+        # Charts up to 0.2.0 stored complete files.
         return dict(data)
     try:
         packed = json.loads(zlib.decompress(base64.b64decode(data[_KEY])))

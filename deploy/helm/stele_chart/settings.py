@@ -77,7 +77,7 @@ def configured(file: Tables, wanted: Tables, previous_keys: Collection[str]) -> 
         else table
         for name, table in file.items()
     }
-    # An older release rejects a table that it does not know, even an empty one.
+    # After a rollback, the image rejects a table that it does not know, even an empty one.
     result = _merged({name: table for name, table in kept.items() if table != {}}, wanted)
     before, after = file["replication"], result["replication"]
     for key in _FIXED:

@@ -1,6 +1,5 @@
 """The cluster's files and the controller's state, which are stored together in one Secret."""
 
-import hashlib
 import json
 import tomllib
 from collections.abc import Mapping
@@ -9,7 +8,7 @@ from functools import cached_property
 from typing import Final
 
 from .errors import Blocked
-from .packing import SECRET_BYTES_MAX, is_node_file, pack, size_of, split_credentials, unpack
+from .packing import pack, split_credentials, unpack
 from .release import Release, ordinal_of
 from .rotation import Stage
 from .settings import Tables, configured, keys_of, to_toml, with_settings_of
@@ -22,13 +21,8 @@ BACKUP_KEY_FILE: Final = "backup.key"
 #: Two keys of the pods' Secret: the release that owns it, and the names of the accepted settings.
 OWNER_FILE: Final = "owner"
 ACCEPTED_FILE: Final = "accepted-keys.json"
-#: A key of the pods' Secret: the cluster format that the operator has agreed to, if any.
-FORMAT_FILE: Final = "finalize-format"
 _STATE_FILE: Final = "state.json"
-_CHECKSUM_KEY: Final = "files_sha256"
 _SUFFIX: Final = ".stele"
-#: Finalizing this cluster format rules out a rollback to 0.2.0, whose chart cannot unpack files.
-_PACKED_FROM_FORMAT: Final = 6
 
 
 @dataclass(frozen=True)
@@ -63,8 +57,6 @@ class Cluster:
 
     files: Mapping[str, str]
     state: State
-    #: Whether the Secret has complete node files, as charts up to 0.2.0 wrote and need them.
-    unpacked: bool = False
 
     @classmethod
     def from_secret(cls, data: Mapping[str, str]) -> Cluster:
@@ -73,20 +65,10 @@ class Cluster:
         # Ignore unknown fields, which a later chart version may have written before a rollback.
         state = State(**{f.name: stored[f.name] for f in fields(State) if f.name in stored})
         files = {name: text for name, text in unpack(data).items() if name != _STATE_FILE}
-        # During a rollback, chart 0.1.0 renews the certificates with its own host names and leaves
-        # the state as it is. Forgetting the names makes the controller renew them again.
-        if stored.get(_CHECKSUM_KEY) != _checksum(files):
-            state = replace(state, names=[])
-        return cls(files, state, unpacked=any(map(is_node_file, data)))
+        return cls(files, state)
 
     def to_secret(self) -> dict[str, str]:
-        stored = asdict(self.state) | {_CHECKSUM_KEY: _checksum(self.files)}
-        return self._stored({**self.files, _STATE_FILE: json.dumps(stored)})
-
-    def _stored(self, data: dict[str, str]) -> dict[str, str]:
-        """Pack a Secret's data, unless a rollback to a chart that cannot unpack it is possible."""
-        may_roll_back = self.unpacked and self.state.finalized_format < _PACKED_FROM_FORMAT
-        return data if may_roll_back and size_of(data) <= SECRET_BYTES_MAX else pack(data)
+        return pack({**self.files, _STATE_FILE: json.dumps(asdict(self.state))})
 
     @cached_property
     def operator(self) -> Tables:
@@ -127,9 +109,7 @@ class Cluster:
         data |= {OPERATOR_FILE: self.files[OPERATOR_FILE], OWNER_FILE: release.owner}
         if self.state.accepted is not None:
             data[ACCEPTED_FILE] = json.dumps(keys_of(self.state.accepted))
-        if agreed := max(release.finalize_format, self.state.finalized_format):
-            data[FORMAT_FILE] = str(agreed)
-        return self._stored(data)
+        return pack(data)
 
     def accepting(self, tables: Tables) -> Cluster:
         """Return the cluster with these settings in all files, as the fallback for invalid ones."""
@@ -177,10 +157,6 @@ class Cluster:
 def has_key(text: str) -> bool:
     """Return whether a node file has a private key."""
     return bool(tomllib.loads(split_credentials(text)[1])["credentials"][0]["key"])
-
-
-def _checksum(files: Mapping[str, str]) -> str:
-    return hashlib.sha256(json.dumps(sorted(files.items())).encode()).hexdigest()
 
 
 def _with_settings(files: Mapping[str, str], source: Tables) -> dict[str, str]:

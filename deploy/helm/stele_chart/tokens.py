@@ -71,7 +71,7 @@ def changes_for(
         token: The token in its Secret.
         revoked_s: Tokens issued at or before this time have been revoked.
     """
-    # Chart 0.1.0 issues tokens during a rollback without recording their rights.
+    # The record may lack this token's rights, for example in a restored copy of the Secret.
     in_use = token.rights if token is not None and token.issued_s > revoked_s else frozenset()
     if not (granted | in_use) <= wanted:
         return [Change.REVOKE, Change.ISSUE] if wanted else [Change.REVOKE]

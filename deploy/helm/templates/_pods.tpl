@@ -94,7 +94,6 @@ spec:
   {{- include "stele.pod" $root | nindent 2 }}
   {{- with .account }}
   serviceAccountName: {{ include "stele.serviceAccount" (list $root .) | quote }}
-  serviceAccount: {{ include "stele.serviceAccount" (list $root .) | quote }}
   {{- end }}
   automountServiceAccountToken: {{ eq .component "controller" }}
   restartPolicy: {{ .restartPolicy }}
@@ -303,9 +302,6 @@ spec:
   {{- include "stele.pod" . | nindent 2 }}
   # The preStop hook reads the StatefulSet to tell a scale-down from a restart.
   serviceAccountName: {{ include "stele.serviceAccount" (list . "node") | quote }}
-  # The API server fills in this deprecated alias if it is omitted. Helm would then keep it in a
-  # rollback to chart 0.1.0, which deletes the account, and no pod could be created.
-  serviceAccount: {{ include "stele.serviceAccount" (list . "node") | quote }}
   automountServiceAccountToken: true
   terminationGracePeriodSeconds: {{ int $v.terminationGracePeriodSeconds }}
   {{- with $v.affinity }}

@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- $backup := .Values.backup }}
 {{- $claim := ternary (printf "%s-backup" (include "stele.fullname" .)) "" (not (empty $backup.size)) }}
 {{- if $claim }}

@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- $v := .Values }}
 {{- $release := set (include "stele.controllerRelease" . | fromJson) "revision" (include "stele.revision" .) }}
 {{- $probe := dict "periodSeconds" 3 "timeoutSeconds" 5 "exec" (dict "command" (list "sh" "-c" "cat /tmp/status; test -f /tmp/ready")) }}
@@ -31,11 +30,3 @@ data: {{- (.Files.Glob "stele_chart/*.py").AsConfig | nindent 2 }}
   # How long a starting cluster waits for the follower to compare it with the backup. It is not in
   # the nodes' template, where a change would restart them.
   startup_wait_s: {{ ternary "300" "0" (and (not (empty $v.backup.follow)) (empty $v.restore.inPlace)) | quote }}
----
-# Only for upgrades from chart 0.1.0. Its pods mount this file until they are replaced. Overwriting
-# the ConfigMap also disables its monthly CronJob where nothing prunes old objects.
-apiVersion: v1
-kind: ConfigMap
-metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "suffix" "-members") | nindent 2 }}
-data:
-  config.toml: {{ toJson $v.config }}

@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- /*
 Pods and Jobs are immutable, and `kubectl apply` treats hooks as ordinary objects. So their names
 include a hash of their content.

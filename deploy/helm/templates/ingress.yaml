@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- with .Values.ingress }}
 {{- if .host }}
 {{- /*

@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- $name := include "stele.fullname" . }}
 {{- if .Values.serviceMonitor.enabled }}
 {{- /* The releases of one cluster share a label, which names the release of its first region. */}}

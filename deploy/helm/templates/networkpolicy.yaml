@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- $policy := .Values.networkPolicy }}
 {{- if $policy.enabled }}
 {{- $own := dict "podSelector" (dict "matchLabels" (include "stele.selector" . | fromYaml)) }}

@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- include "stele.validate" . }}
 {{- $name := include "stele.fullname" . }}
 {{- /*

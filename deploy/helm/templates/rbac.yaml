@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- $v := .Values }}
 {{- $name := include "stele.fullname" . }}
 {{- if $v.serviceAccount.create }}

@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 # The Service that applications connect to.
 apiVersion: v1
 kind: Service

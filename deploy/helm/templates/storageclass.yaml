@@ -1,4 +1,3 @@
-{{- include "stele.defaults" . }}
 {{- with .Values.storage.provisioner }}
 {{- if $.Values.storage.class }}
 {{- fail "storage.class and storage.provisioner are both set. Set only one of them." }}

@@ -70,7 +70,7 @@ def test_older_cluster_is_rejected_while_it_runs_and_starts_intact_once_stopped(
     for command in ("start a3", "up"):
         assert REMEDY in error_of(cluster, *command.split()), command
     # The database keeps its format, so its own release still opens it.
-    released("start", "a3")
+    released("up")
     wait_until(lambda: all(read(cluster, node, deleted).status < 500 for node in cluster.nodes))
     require_intact()
 

@@ -10,13 +10,15 @@ Rules
 """
 
 import codecs
+import io
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Buffer, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 from cluster.errors import UsageError
-from kvnode.config.encodings import UTF_8, UnreadableFileError
+from kvnode.config.encodings import UnreadableFileError, open_text
 
 #: The default size limit of an input line, CSV row or JSON object. ``input_record_bytes_max``
 #: returns a higher limit if the cluster allows large documents.
@@ -36,12 +38,7 @@ _CODECS_UNSUITABLE_FOR_FILES: Final = (
     "unicode-escape",
     "undefined",
 )
-#: Encodings in which any bytes are valid, so that decoding cannot reveal a wrong choice.
-_WESTERN_CODE_PAGES: Final = ("cp1252", "iso8859-1", "iso8859-15")
-#: Common characters in UTF-8. In a Western code page, the same bytes are nonsense such as "Ã¶".
-_UTF_8_CHARACTER_PATTERN: Final = re.compile(
-    rb"[\xc2\xc3\xd0\xd1][\x80-\xbf]|[\xe2-\xe9\xf0][\x80-\xbf]{2}"
-)
+_BLOCK_CHARS: Final = 64 * 1024
 
 
 def input_record_bytes_max(content_bytes_max: int) -> int:
@@ -80,55 +77,39 @@ def canonical_encoding(name: str | None) -> str | None:
     return canonical
 
 
-def to_utf_8(blocks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
-    """Convert text from ``encoding`` to UTF-8.
+class _BlockStream(io.RawIOBase):
+    """Presents blocks of bytes as a file."""
 
-    Raises UnreadableFileError if the text is not valid in that encoding. Text that is already UTF-8
-    is passed through without validation.
+    def __init__(self, blocks: Iterable[bytes]) -> None:
+        self._blocks, self._block = filter(None, blocks), io.BytesIO()
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Buffer) -> int:
+        if count := self._block.readinto(buffer):
+            return count
+        self._block = io.BytesIO(next(self._blocks, b""))
+        return self._block.readinto(buffer)
+
+
+def to_utf_8(head: bytes, rest: Iterable[bytes], encoding: str | None) -> Iterator[bytes]:
+    """Yield a text file in UTF-8, in blocks that end with a line unless that line is very long.
+
+    Raises UnreadableFileError. Invalid UTF-8 is passed through, so that the caller can reject only
+    the document that has it.
     """
-    if encoding == UTF_8:
-        yield from blocks
-        return
-    if encoding in _WESTERN_CODE_PAGES:
-        blocks = _reject_utf_8(blocks, encoding)
+    text = open_text(io.BufferedReader(_BlockStream(chain([head], rest))), head, encoding)
+    if text.encoding.startswith("utf-8"):
+        text.reconfigure(errors="surrogateescape")
     try:
-        for text in codecs.iterdecode(blocks, encoding):
-            yield text.encode()
+        while block := text.read(_BLOCK_CHARS) + text.readline(_BLOCK_CHARS):
+            yield block.encode(errors="surrogateescape")
     except UnicodeError as error:
         raise UnreadableFileError(
-            f"part of the text is not valid {encoding}; check whether the file is truncated, or "
-            "pass another --encoding"
+            f"part of the text is not valid {text.encoding}; check whether the file is truncated, "
+            "or pass another --encoding"
         ) from error
-
-
-def _reject_utf_8(blocks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
-    """Yield the blocks, but raise UnreadableFileError for a block with a line in UTF-8.
-
-    ``--encoding`` applies to all files of a load, although often only one of them needs it.
-    """
-    first_line = 1
-    for block in blocks:
-        lines = block.splitlines() if _UTF_8_CHARACTER_PATTERN.search(block) else []
-        for number, line in enumerate(lines, first_line):
-            text = line.decode(errors="replace")
-            if "\ufffd" not in text and _UTF_8_CHARACTER_PATTERN.search(line):
-                raise UnreadableFileError(
-                    f"{format_value(text)} is UTF-8, which --encoding {encoding} would garble; "
-                    "read this file without --encoding",
-                    number,
-                )
-        first_line += block.count(b"\n")
-        yield block
-
-
-def keep_crlf_together(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the same bytes, moving block boundaries so that no CR LF pair is split."""
-    pending_cr = b""
-    for block in blocks:
-        joined = pending_cr + block
-        pending_cr = joined[-1:] if joined.endswith(b"\r") else b""
-        yield joined[:-1] if pending_cr else joined
-    yield pending_cr
 
 
 def count_line_breaks(text: str) -> int:
@@ -139,23 +120,14 @@ def split_lines(
     blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX
 ) -> Iterator[NumberedLine]:
     """Split a text into numbered lines. Raises UnreadableFileError if a line is far too long."""
-    number = 1
-    partial_line = b""
-    dropped = 0
-    for block in keep_crlf_together(blocks):
-        for piece in block.splitlines(keepends=True):
-            line = partial_line + piece if partial_line else piece
-            if line.endswith((b"\n", b"\r")):
-                yield number, line[: limit + 1]
-                number, partial_line, dropped = number + 1, b"", 0
-                continue
-            partial_line = line[: limit + 1]
-            dropped += len(line) - len(partial_line)
-            if dropped > OVERSIZED_LINE_BYTES_MAX:
-                raise UnreadableFileError(
-                    f"no line break within {OVERSIZED_LINE_BYTES_MAX:,} bytes; check that "
-                    "this is a text file",
-                    number,
-                )
-    if partial_line:
-        yield number, partial_line
+    # Latin-1 has one character for each byte, so the limits count bytes, and no byte is invalid.
+    text = io.TextIOWrapper(io.BufferedReader(_BlockStream(blocks)), "latin-1", newline="")
+    bytes_max = limit + OVERSIZED_LINE_BYTES_MAX
+    for number, line in enumerate(iter(lambda: text.readline(bytes_max + 1), ""), 1):
+        if len(line) > bytes_max:
+            raise UnreadableFileError(
+                f"no line break within {OVERSIZED_LINE_BYTES_MAX:,} bytes; check that this is a "
+                "text file",
+                number,
+            )
+        yield number, line[: limit + 1].encode("latin-1")

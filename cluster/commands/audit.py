@@ -12,6 +12,7 @@ from cluster.audit import search
 from cluster.commands.options import Invocation, path
 from cluster.errors import UsageError
 from cluster.key_sources import find_node_keys
+from kvnode.config.encodings import UnreadableFileError, decode_text
 from kvnode.views.formatting import format_count, format_list
 
 _STDIN: Final = Path("-")
@@ -141,12 +142,11 @@ def _read_texts(file: Path, *, by_line: bool) -> list[tuple[int, bytes]]:
     if len(content) > _INPUT_BYTES_MAX:
         raise UsageError("the input is larger than 16 MiB. Search for a part of it.")
     # An editor may have added a byte-order mark, with which nothing would match.
-    content = content.removeprefix(b"\xef\xbb\xbf")
+    content = content.removeprefix(codecs.BOM_UTF8)
     forms = [content]
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        # PowerShell saves text like this. Content that does not decode is binary.
-        with suppress(UnicodeError):
-            forms = [content.decode("utf-16").encode(), *([] if by_line else forms)]
+    # PowerShell saves text as UTF-16. Content that does not decode is binary.
+    with suppress(UnreadableFileError, UnicodeError):
+        forms = [*dict.fromkeys([decode_text(content).encode(), content])]
     if by_line:
         parts = [*enumerate(forms[0].splitlines(), 1)]
     else:

@@ -30,7 +30,7 @@ from docservice.client import secret_wire
 from docservice.client.arguments import CONTENT_BYTES_MAX
 from docservice.client.wire import TICKET_PREFIX, Answer, Request
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
-from kvnode.config.encodings import UnreadableFileError, detect_encoding
+from kvnode.config.encodings import UnreadableFileError, decode_text
 
 #: More than any ticket has, so that the rest of a wrong file need not be read.
 _TICKET_BYTES_MAX: Final = 4096
@@ -247,10 +247,9 @@ def _read_ticket(argument: str | None, name: str) -> str:
 
 def _decode_saved_ticket(content: bytes, name: str) -> str:
     try:
-        encoding, mark_bytes = detect_encoding(content)
+        return decode_text(content, errors="replace")
     except UnreadableFileError:
         raise UsageError(f"standard input is not text. Pass only the {name}.") from None
-    return content[mark_bytes:].decode(encoding, errors="replace")
 
 
 def _is_stdin_a_terminal() -> bool:

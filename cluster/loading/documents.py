@@ -279,7 +279,7 @@ def invalid_utf_8_message(offset: int) -> str:
     """Return the rejection message for invalid UTF-8 at a byte offset, counted from 0."""
     return (
         f"not valid UTF-8 (byte {offset + 1} of the text); if the file has another encoding, "
-        "specify it, such as --encoding cp1252"
+        "pass it alone, with an option such as --encoding cp1252"
     )
 
 

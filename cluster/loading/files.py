@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final
 
 from msgspec.structs import replace
 
-from cluster.encodings import count_line_breaks, input_record_bytes_max, keep_crlf_together
+from cluster.encodings import count_line_breaks, input_record_bytes_max
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.loading import formats, names
 from cluster.loading.documents import (
@@ -439,7 +439,7 @@ def read_json_records(source: InputFile) -> Iterator[Record | RejectedInput]:
 
 
 def read_text_blocks(source: InputFile, encoding: str | None = None) -> Iterator[str]:
-    """Yield a text file in blocks that split no CR LF. Raises UnreadableFileError or OSError."""
+    """Yield a text file in blocks, as ``to_utf_8`` does. Raises UnreadableFileError or OSError."""
     if isinstance(source, SkippedInputFile):
         skip = source.reason
         raise UnreadableFileError(
@@ -448,7 +448,7 @@ def read_text_blocks(source: InputFile, encoding: str | None = None) -> Iterator
     decoder, size, line = codecs.getincrementaldecoder("utf-8")(), 0, 1
     try:
         with source.open() as stream:
-            for block in keep_crlf_together(formats.decode_file(_decompress(stream), encoding)):
+            for block in formats.decode_file(_decompress(stream), encoding):
                 if (size := size + len(block)) > WHOLE_TEXT_BYTES_MAX:
                     raise UnreadableFileError(
                         f"the file has more than {WHOLE_TEXT_BYTES_MAX:,} bytes; split it"

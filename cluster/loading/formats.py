@@ -41,7 +41,7 @@ from cluster.loading.fields import (
     is_known_field,
 )
 from docservice.client.arguments import KEY_LENGTH_MAX, is_key
-from kvnode.config.encodings import UnreadableFileError, detect_encoding
+from kvnode.config.encodings import UnreadableFileError
 from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 
 
@@ -216,8 +216,7 @@ def decode_file(blocks: Iterator[bytes], requested_encoding: str | None = None) 
             'the file is a Redis snapshot; export its keys as JSON lines with "key", "value" and '
             '"ttl", and load those with --column value'
         )
-    encoding, mark_length = detect_encoding(first, requested_encoding)
-    return to_utf_8(chain([first[mark_length:]], blocks), encoding)
+    return to_utf_8(first, blocks, requested_encoding)
 
 
 def read_json_records(

@@ -27,7 +27,6 @@ from cluster.encodings import (
     NumberedLine,
     count_line_breaks,
     format_value,
-    keep_crlf_together,
 )
 from cluster.loading.documents import SIZE_LIMIT_SETTING, FilePosition, RejectedInput
 from cluster.loading.fields import Record
@@ -98,7 +97,7 @@ def read_objects(
         scalar_field: If set, a value that is not an object is read as an object with this field.
         commas_max: If set, reading stops in an object with about this many items.
     """
-    pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
+    pieces = codecs.iterdecode(blocks, "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
     offset = _offset_after_match(_LEADING_COMMENTS_PATTERN, text, 0)
     line += count_line_breaks(text[:offset])

@@ -7,7 +7,7 @@
     running.py       holds the settings that are in effect in a process
     ports.py         lists the ports that the cluster file assigns
     tomlfile.py      parses TOML, and explains errors
-    encodings.py     detects a file's text encoding
+    encodings.py     decodes a text file
     secret.py        reads the cluster secret
     key_list.py      reads a node's own keys
     key_list_format.py  parses the list of those keys, and explains errors

@@ -1,26 +1,21 @@
-"""Detects the encoding of a text file, for cluster files and for ``stele load``.
+"""Decodes a text file, for cluster files, key files and ``stele load``.
 
 Rules
 -----
 1. A byte-order mark determines the encoding, even if the user specified a different one. No text in
    another encoding starts with those bytes. The mark is not part of the text.
-2. UTF-16 without a mark is detected if the text starts with two Latin-1 characters, because one
-   byte of each is NUL (RFC 4627, section 3). All JSON starts with such characters, and so does a
-   CSV file whose first column is ``content``.
-3. A legacy code page is never guessed, because almost any bytes are valid in each of them.
+2. Without a mark, the text is UTF-8 unless the user specified its encoding. Nothing is guessed.
 """
 
 import codecs
-from typing import Final
+import io
+from typing import BinaryIO, Final
 
-UTF_8: Final = "utf-8"
-#: UTF-32 must come first, because its byte-order mark starts with that of UTF-16.
-_BYTE_ORDER_MARKS: Final = {
-    codecs.BOM_UTF32_LE: "utf-32-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF8: UTF_8,
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
+#: These codecs drop the mark. UTF-32 comes first, because its mark starts with that of UTF-16.
+_CODECS_BY_MARKS: Final = {
+    (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE): "utf-32",
+    (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE): "utf-16",
+    (codecs.BOM_UTF8,): "utf-8-sig",
 }
 #: The magic numbers of binary formats, each with a description and advice.
 _ADVICE_BY_MAGIC_NUMBER: Final = {
@@ -47,44 +42,32 @@ class UnreadableFileError(Exception):
         self.line = line
 
 
-def detect_encoding(head: bytes, requested: str | None = None) -> tuple[str, int]:
-    """Return a file's encoding and the length of its byte-order mark.
-
-    Raises UnreadableFileError if the file is not text, or its encoding cannot be determined.
+def open_text(
+    stream: BinaryIO, head: bytes, encoding: str | None = None, errors: str = "strict"
+) -> io.TextIOWrapper[BinaryIO]:
+    """Open a file as text, with its line endings unchanged. Raises UnreadableFileError.
 
     Args:
-        head: The start of the file; at least a few hundred bytes.
-        requested: The encoding that the user specified. It applies only without a byte-order mark.
+        head: A copy of the first bytes of ``stream``.
+        encoding: The encoding that the user specified. It applies only without a byte-order mark.
     """
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if head.startswith(mark):
-            return encoding, len(mark)
     for signature, file_type_and_fix in _ADVICE_BY_MAGIC_NUMBER.items():
         if head.startswith(signature):
             raise UnreadableFileError(f"the file is {file_type_and_fix}")
-    # The names utf-16 and utf-32 leave the byte order open.
-    if requested is not None and requested not in ("utf-16", "utf-32"):
-        return requested, 0
-    if b"\0" not in head:
-        if requested is None:
-            return UTF_8, 0
+    marked = next((name for marks, name in _CODECS_BY_MARKS.items() if head.startswith(marks)), "")
+    if not marked and encoding in ("utf-16", "utf-32"):
         raise UnreadableFileError(
             f"the file has no byte-order mark, so its byte order is unknown; "
-            f"pass --encoding {requested}-le or {requested}-be"
+            f"pass --encoding {encoding}-le or {encoding}-be"
         )
-    for encoding, nuls in (("utf-16-le", [1, 3]), ("utf-16-be", [0, 2])):
-        first = [at for at, byte in enumerate(head[:4]) if byte == 0]
-        if len(head) >= 4 and first == nuls and _is_text(head, encoding):
-            return encoding, 0
-    raise UnreadableFileError(
-        "the file contains NUL bytes; if it is text, specify its encoding, such as --encoding "
-        "utf-16-le"
-    )
+    if not (marked or encoding) and b"\0" in head:
+        raise UnreadableFileError(
+            "the file contains NUL bytes; if it is UTF-16 without a byte-order mark, save it as "
+            "UTF-8, or load it with --encoding utf-16-le"
+        )
+    return io.TextIOWrapper(stream, marked or encoding or "utf-8", errors, newline="")
 
 
-def _is_text(head: bytes, encoding: str) -> bool:
-    """Return whether ``head`` decodes without errors or NULs. It may end in mid-character."""
-    try:
-        return "\0" not in codecs.getincrementaldecoder(encoding)().decode(head)
-    except UnicodeError:
-        return False
+def decode_text(content: bytes, errors: str = "strict") -> str:
+    """Return the text of a complete file. Raises UnreadableFileError or UnicodeError."""
+    return open_text(io.BytesIO(content), content, errors=errors).read()

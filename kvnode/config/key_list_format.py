@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from kvnode.config.encodings import UnreadableFileError, detect_encoding
+from kvnode.config.encodings import UnreadableFileError, decode_text
 from kvnode.storage.sealing.node_keys import LISTED_KEYS_MAX, NODE_KEY_BYTES
 from kvnode.views.formatting import format_count
 
@@ -41,10 +41,9 @@ _CAUSE_BY_PATTERN: Final = {
 def parse_key_list(content: bytes) -> list[bytes]:
     """Return the keys of a list. Raises ValueError."""
     try:
-        encoding, _ = detect_encoding(content)
+        text = _INVISIBLE.sub("", decode_text(content, errors="replace"))
     except UnreadableFileError:
-        raise ValueError("it is binary or compressed, and not text") from None
-    text = _INVISIBLE.sub("", content.decode(encoding, errors="replace"))
+        raise ValueError("it is binary, compressed, or UTF-16 with no byte-order mark") from None
     lines = [line.strip() for line in text.splitlines()]
     for number, line in enumerate(lines, 1):
         if line and not re.fullmatch(_KEY, line):

@@ -24,7 +24,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-from kvnode.config.encodings import UnreadableFileError, detect_encoding
+from kvnode.config.encodings import UnreadableFileError, decode_text
 from kvnode.config.ownership import acting_as_owner
 from kvnode.errors import ConfigError
 
@@ -54,8 +54,7 @@ def read_text(path: Path) -> str:
     try:
         with acting_as_owner(path):
             raw = path.read_bytes()
-        encoding, mark = detect_encoding(raw)
-        text = raw[mark:].decode(encoding)
+        text = decode_text(raw)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read ({error.strerror}).") from error
     except UnreadableFileError as error:

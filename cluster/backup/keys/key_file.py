@@ -15,6 +15,7 @@ import re
 import stat
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from io import BytesIO
 from pathlib import Path
 from tempfile import mkstemp
 from typing import Final
@@ -23,7 +24,7 @@ from pyrage import IdentityError, RecipientError, x25519
 
 from cluster.backup.keys import key_errors, pasted
 from cluster.errors import UsageError
-from kvnode.config.encodings import UnreadableFileError, detect_encoding
+from kvnode.config.encodings import UnreadableFileError, open_text
 from kvnode.config.ownership import acting_as_owner, has_cluster_file
 from kvnode.config.secret import file_permission_problem
 from kvnode.storage.disk import sync_directory
@@ -142,10 +143,13 @@ def read_keys(path: Path) -> BackupKeys:
         raise UsageError(f"{path} is too large for a key file. Check the path.")
     try:
         # An encrypted key starts with a line of text, by which ``parse_keys`` recognises it.
-        encoding, _ = detect_encoding(content[:16])
+        text = open_text(BytesIO(content), content[:16], errors="replace").read()
     except UnreadableFileError as error:
-        raise UsageError(f"{path} is not a text file. Save the key as plain text.") from error
-    keys = parse_keys(content.decode(encoding, errors="replace"), str(path))
+        raise UsageError(
+            f"{path} is not a text file, or is UTF-16 without a byte-order mark. Save the key as "
+            "UTF-8."
+        ) from error
+    keys = parse_keys(text, str(path))
     exposure = mode_and_fix and f"other users can access the key file {path} {mode_and_fix}."
     return replace(keys, exposure=exposure)
 

@@ -163,7 +163,7 @@ def test_entries_do_not_depend_on_block_boundaries(read, monkeypatch):
     }
     monkeypatch.setattr(lists, "_JSON_PIECE_CHARS_MIN", 1)
     for size in range(4, 12):
-        monkeypatch.setattr("cluster.loading.files._READ_BLOCK_BYTES", size)
+        monkeypatch.setattr("cluster.encodings._BLOCK_CHARS", size)
         for name, content in files.items():
             assert read("key", content, name) == [*map(str, keys)]
 
@@ -171,7 +171,7 @@ def test_entries_do_not_depend_on_block_boundaries(read, monkeypatch):
 @pytest.mark.parametrize(("name", "header"), [("a.txt", ""), ("a.csv", "key\n"), ("a.jsonl", "")])
 def test_oversized_list_is_rejected_before_its_end(capsys, monkeypatch, tmp_path, name, header):
     monkeypatch.setattr("cluster.erasure.driver._DOCUMENTS_MAX", 100)
-    monkeypatch.setattr("cluster.loading.files._READ_BLOCK_BYTES", 64)
+    monkeypatch.setattr("cluster.encodings._BLOCK_CHARS", 64)
     monkeypatch.setattr(lists, "_JSON_PIECE_CHARS_MIN", 64)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))

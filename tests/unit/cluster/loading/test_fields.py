@@ -222,13 +222,6 @@ def test_text_that_looks_like_bytea_survives_export_and_load():
     assert [item.content for item in read_items(json.dumps(exported))] == ["\\x6869"]
 
 
-def test_encoding_option_does_not_garble_utf8():
-    """The option is advised for one file, but applies to all files of the load."""
-    assert "would garble" in reason_of(read_items("Größe\n%\n", encoding="cp1252"))
-    [item] = read_items("Gruß…\n%\n".encode("cp1252"), encoding="cp1252")
-    assert item.content == "Gruß…"
-
-
 def test_null_attribute_keeps_the_derived_key_of_release_0_2():
     [item] = read_items('{"content": "a", "attributes": {"media_type": null}}')
     assert item.idempotency_key == derive_idempotency_key(b"a", None, 0, {"media_type": None})

@@ -76,6 +76,7 @@ def test_encoding_and_compression_do_not_change_the_documents(name):
     variants = {
         "utf-8 with a mark": clean.encode("utf-8-sig"),
         "utf-16 with a mark": clean.encode("utf-16"),
+        "big-endian utf-16 with a mark": f"\ufeff{clean}".encode("utf-16-be"),
         "utf-32 with a mark": clean.encode("utf-32"),
         "crlf": clean.replace("\n", "\r\n").encode(),
         "cr": clean.replace("\n", "\r").encode(),
@@ -88,15 +89,28 @@ def test_encoding_and_compression_do_not_change_the_documents(name):
         "zstd": zstd.compress(clean.encode()),
         "utf-16 in gzip": gzip.compress(clean.encode("utf-16")),
     }
-    if name != "fortunes":  # a text in any script may start with any character
-        variants["utf-16-le"] = clean.encode("utf-16-le")
-        variants["utf-16-be"] = clean.encode("utf-16-be")
-    else:  # a leading blank line is part of the text
+    if name == "fortunes":  # a leading blank line is part of the text
         del variants["blank lines first"]
     for variant, content in variants.items():
         assert _texts(read_items(content, name)) == wanted, variant
     for other in (name.upper(), f"{name}.GZ"):
         assert _texts(read_items(clean, other)) == wanted, other
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_utf_16_without_a_mark_must_be_specified(encoding):
+    raw = "Größe\n%\n".encode(encoding)
+    assert "UTF-16 without a byte-order mark" in reason_of(read_items(raw))
+    assert "byte order is unknown" in reason_of(read_items(raw, encoding="utf-16"))
+    assert _texts(read_items(raw, encoding=encoding)) == ["Größe"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_lines_and_characters_are_intact_across_blocks(encoding):
+    lines = [f"{number} {'ö😀' * (number % 7)}" for number in range(20_000)]
+    raw = "\r\n".join(lines).encode(encoding)
+    items = read_items(raw, file_format=InputFormat.LINES)
+    assert [(item.position.line, item.content) for item in items] == [*enumerate(lines, 1)]
 
 
 @pytest.mark.parametrize("name", SAMPLES)

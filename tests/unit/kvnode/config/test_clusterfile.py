@@ -279,7 +279,7 @@ def test_rejects_invalid_edits_to_the_cluster_file(tmp_path, line):
 
 
 @pytest.mark.parametrize("ends", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_config_file_is_read_with_any_common_encoding_and_line_ending(tmp_path, encoding, ends):
     """Regression: files from Windows editors and PowerShell failed with "Invalid statement"."""
     text = "# für Prüfungen\n[replication]\n\tcopies = 2\n\n[hints]\nwindow_s = 5\n"

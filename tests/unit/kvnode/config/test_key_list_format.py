@@ -19,7 +19,7 @@ HEX = KEY.hex()
     st.lists(st.binary(min_size=32, max_size=32), min_size=1, max_size=LISTED_KEYS_MAX),
     st.text(" \t\n\xa0\u200b\ufeff", max_size=3),
     st.sampled_from(["\n", "\r\n", "\r"]),
-    st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]),
+    st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-32"]),
     st.sampled_from([str.lower, str.upper]),
 )
 def test_a_list_is_read_however_it_was_saved(keys, padding, line_end, encoding, case):

@@ -51,7 +51,7 @@ def test_invalid_file_is_rejected_unchanged_and_never_quoted(tmp_path, text):
     assert (tmp_path / "file").read_text() == text
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r", "\u200b\u00a0\n\t", "\n\ufeff"])
 def test_file_works_as_editors_and_browsers_save_it(tmp_path, encoding, newline):
     text = f"{TEXT}# recipient: {OTHER}".replace("\n", newline)

@@ -8,9 +8,9 @@ quickly.
 from math import inf
 from typing import Final, NamedTuple
 
-from kvnode.rpc.handshake import OLDEST_PEER_RELEASE
 from kvnode.runtime.log import LogRateLimiter
 from kvnode.views.rejections import HandshakeRejection
+from kvnode.views.releases import OLDEST_PEER_RELEASE
 
 #: How long a rejection is shown to operators. If the problem persists, the peer redials and is
 #: rejected again within this time.

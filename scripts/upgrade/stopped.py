@@ -18,12 +18,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvnode.rpc.handshake import OLDEST_PEER_RELEASE
 from kvnode.storage.database import open_database
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.storage.recovery.replacement import truncate_torn_writes
 from kvnode.topology.formats import OLDEST_SERVED_FORMAT
+from kvnode.views.releases import OLDEST_PEER_RELEASE
 from scripts.package import ROOT
 from scripts.stage.cluster import Answer, LocalCluster, call, wait_until
 from scripts.stage.expect import expect

@@ -24,14 +24,17 @@ _SEALED_REOPEN_AFTER = 8
 
 
 def batches():
-    """The first batch creates the database. Each later one adds, replaces and deletes a key."""
+    """The first batch creates the database. Each later one adds, replaces and deletes a key.
+
+    These keys have no sealed prefix, so the files have exactly these rows.
+    """
     chance = Random(0)
     return [{IDENTITY_KEY: IDENTITY.encode()}] + [
         {
-            b"r%d" % number: chance.randbytes(size),
-            b"last": b"%d" % number,
-            b"t%d" % number: b"temporary",
-            b"t%d" % (number - 1): None,
+            b"x%d" % number: chance.randbytes(size),
+            b"y": b"%d" % number,
+            b"z%d" % number: b"temporary",
+            b"z%d" % (number - 1): None,
         }
         for number, size in enumerate(_SIZES)
     ]
@@ -65,7 +68,7 @@ async def _commit_all(directory, has_long_keys):
 
 def long_key_batches():
     """These make the MANIFEST grow quickly, because its edits have each table's key range."""
-    return batches()[:1] + [{b"r" * 60_000: b"%d" % number} for number in range(8)]
+    return batches()[:1] + [{b"x" * 60_000: b"%d" % number} for number in range(8)]
 
 
 def main(has_long_keys):

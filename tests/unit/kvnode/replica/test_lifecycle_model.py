@@ -436,7 +436,11 @@ def _exchange(here, there):
     ours, theirs = MerkleTreeReader(here), MerkleTreeReader(there)
     first_expiring = here.lifecycle.first_unexpired_ttl_bucket()
     leaves = [LeafRange(leaf_number_of(document_id), 1) for document_id in IDS]
-    buckets = ours.bucket_digests(0, first_expiring) | theirs.bucket_digests(0, first_expiring)
+    buckets = [
+        bucket
+        for bucket in ours.bucket_digests(0) | theirs.bucket_digests(0)
+        if bucket.family is not LifetimeFamily.EXPIRING or bucket.number >= first_expiring
+    ]
     found = RecordDifferences()
     for place in [*leaves, *buckets]:
         here_page, there_page = (

@@ -45,7 +45,7 @@ FindingCode = Literal[
     "restored-copies", "erasure-ahead", "erasure-limit", "damage-quarantined",
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
     "clock-unconfirmed", "region-blocks-takes", "keys-broken", "keys-lost", "keys-repaired",
-    "keys-unusable", "unsealed", "sealing", "sealing-rewrite",
+    "keys-unusable", "sealing", "sealing-rewrite",
     "node-keys-unreadable", "node-key-removed", "node-key-aside", "node-key-beside-data",
     "unwrapped", "unwrapped-aside", "unchecked-aside",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
@@ -666,19 +666,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             degrades_cluster=False,
         ),
-        "unsealed": FindingType(
-            Severity.WARNING,
-            symptom=lambda v: (
-                f"wrote {format_counts(v['count'], 'row')} unencrypted, because its disk was too "
-                "full for more keys"
-            ),
-            advice="free up space; the node then seals them by itself",
-            cause=(
-                "The key files of a node of release 0.5 could not grow. Such rows can be erased "
-                "too, but only by rewriting the files that hold them."
-            ),
-            degrades_cluster=False,
-        ),
         "node-keys-unreadable": FindingType(
             Severity.WARNING,
             symptom=lambda v: f"cannot use its list of node keys ({format_values(v['why'])})",
@@ -1235,13 +1222,13 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "settings-unread": FindingType(
             Severity.NOTE,
             symptom="did not report its settings, so they were not compared with the others",
-            advice="run `stele doctor` again; if this persists, upgrade the node",
+            advice="run `stele doctor` again; if this persists, check the node's log",
             cause="The request for its settings failed.",
         ),
         "credentials-unread": FindingType(
             Severity.NOTE,
             symptom="did not report the credentials in use, so their expiry was not checked",
-            advice="run `stele doctor` again; if this persists, upgrade the node",
+            advice="run `stele doctor` again; if this persists, check the node's log",
             cause="The request failed.",
         ),
         "few-copies": FindingType(

@@ -33,9 +33,12 @@ class ReleasedStele:
     """Runs a release's command on a cluster. The release's nodes report their own version."""
 
     def __init__(self, release, cluster, directory):
+        pytest.importorskip("plyvel_next", reason="a release's source has no native core")
         self.tree = released_tree(release.commit, directory, "kvnode", "docservice", "cluster")
         self.environment = os.environ | {"PYTHONPATH": str(self.tree)}
         self._cluster = cluster
+        # The first release imports the binding under its original name.
+        (self.tree / "plyvel.py").write_text("from plyvel_next import *\n")
         version = "{}.{}.0".format(*release.version)
         self.metadata = self.tree / f"stele-{version}.dist-info"
         self.metadata.mkdir()

@@ -158,9 +158,7 @@ def diagnose_node_subset(
         findings += own
         if view.status and not any(finding.degrades_cluster for finding in own):
             warnings = view.status.warnings
-            findings += [
-                make_finding("warning", view.node.id, why=why) for why in warnings
-            ]
+            findings += [make_finding("warning", view.node.id, why=why) for why in warnings]
     return _sort_by_severity([*findings, *_suspected_peer_findings(views, findings)])
 
 

@@ -88,6 +88,8 @@ FILE_ACTIONS = {
 }
 #: The findings that a busy machine causes. They pass by themselves.
 _FINDINGS_OF_LOAD = {"lag", "commits", "slow", "silent", "hangs"}
+#: JSON fields of the last release that its manual does not show.
+_UNDOCUMENTED_FIELDS = {"guessable_ids"}
 
 
 def _import_all():
@@ -147,9 +149,10 @@ def _run(words):
 
 
 def _parse(output):
-    """Parse JSON, without what describes the machine rather than the release."""
+    """Parse JSON, without undocumented fields and those that describe the machine."""
 
-    def strip(fields):
+    def strip(given):
+        fields = {name: value for name, value in given.items() if name not in _UNDOCUMENTED_FIELDS}
         if "findings" in fields:
             findings = fields["findings"]
             fields["findings"] = [

@@ -49,7 +49,7 @@ class NodeMark(msgspec.Struct, frozen=True):
     followed_id: str
     #: Whether a confirmation of this mark could make another erasure ``backed_up``.
     covers_more: bool = True
-    #: None if the node is never closed, because it runs its own follower.
+    #: None if the node is never closed, because it is alone and runs its own follower.
     instance: InstanceId | None = None
     #: The random id of the node's process.
     process: str = ""

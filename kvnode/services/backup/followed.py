@@ -137,14 +137,15 @@ class FollowedBackup(ServiceBase):
             self._membership(),
         )
         last = self._last_confirmed()
+        # The node of `stele serve --backup` restores itself instead, until it has peers.
+        is_never_closed = self.expects_follower and len(self._rings.nodes) == 1
         covers_more = last is None or mark != replace(last, issued_at_s=mark.issued_at_s)
         return NodeMark(
             msgspec.msgpack.encode(mark).hex(),
             commit,
             self.backup_id,
             covers_more,
-            # The node of `stele serve --backup` restores itself instead.
-            instance=None if self.expects_follower else self._registry.instance_id,
+            instance=None if is_never_closed else self._registry.instance_id,
             process=mark.process.hex(),
             has_been_current=self._was_current_with == request.backup_id,
             has_closure=self._gate.has_closure,

@@ -131,12 +131,6 @@ def find_service(directory: Path) -> Service | None:
     return None
 
 
-def is_started_by_systemd() -> bool:
-    """Return whether this process is a unit's own command, which systemd repeats if it fails."""
-    # Everything that a unit starts inherits the variable, such as the jobs of cron.
-    return "INVOCATION_ID" in os.environ and os.getppid() == 1
-
-
 def find_backup(options: Sequence[str]) -> str | None:
     """Return the backup that ``stele serve`` updates if it has these options."""
     words = iter(() if "--rehearse" in options else options)

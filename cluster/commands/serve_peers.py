@@ -36,13 +36,11 @@ def find_running_nodes(
     if not (running or options.alone):
         places = format_list([f"{node.host} port {node.ops_port}" for node in members])
         nodes = format_count(len(members), "node")
-        problem = f"{storage} is the backup of {nodes}, and none responds at {places}"
-        if options.needs_peers:
-            raise UsageError(
-                f"{problem}. If any of them still runs, let this host reach it. If all are lost, "
-                "add --alone to restore onto this host."
-            )
-        print_stderr(f"stele: {problem}. Make sure that they stay off.")
+        raise UsageError(
+            f"{storage} is the backup of {nodes}, and none responds at {places}. If any of them "
+            "still runs, let this host reach it. If all are lost, add --alone to restore onto this "
+            "host."
+        )
     return running
 
 

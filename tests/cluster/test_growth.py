@@ -275,6 +275,7 @@ def test_the_saved_files_bring_a_lost_first_host_back(grown, monkeypatch):
     for name in ("a2", "a3"):
         grown.kill_peer(name)
     assert "add --alone" in prepare("last", *SAVED, exit_code=2)
+    assert "add --alone" in grown.stele("serve", "last", *SERVE, *SAVED, exit_code=2)
     assert "Omit --advertise" in prepare("last", *SAVED, "--alone", exit_code=2)
     port = "--port", str(grown.port)
     grown.stele("serve", "last", *SERVE, *SAVED, *port, "--alone", "--prepare-only")

@@ -8,7 +8,6 @@ from contextlib import closing
 
 import pytest
 
-from cluster import runner
 from cluster.backup.format.manifest import read_manifest
 from cluster.backup.restore import takeover
 from cluster.directory import ClusterDirectory
@@ -216,7 +215,6 @@ def test_start_that_met_a_live_host_stays_refused_until_it_is_confirmed(
     def respond_to_knock(storage, _):
         raise takeover.BackupInUse(storage)
 
-    monkeypatch.setattr(runner, "is_started_by_systemd", lambda: True)
     command = "serve", directory, *options, *["--port", str(host.port)] * (directory == "new")
     with monkeypatch.context() as live:
         live.setattr(takeover, "wait_for_silence", respond_to_knock)

@@ -120,14 +120,3 @@ def test_refused_service_explains_how_it_gets_an_option(host, monkeypatch, is_se
     ):
         raise UsageError("To serve it anyway, add --as-is.")
     assert ("'/mnt/my backup' --prepare-only`" in str(refusal.value)) == is_service
-
-
-@pytest.mark.parametrize(
-    ("has_variable", "parent", "expected"), [(True, 1, True), (True, 700, False), (False, 1, False)]
-)
-def test_only_a_units_own_command_counts_as_started_by_systemd(
-    monkeypatch, has_variable, parent, expected
-):
-    monkeypatch.setattr("os.environ", {"INVOCATION_ID": "1"} if has_variable else {})
-    monkeypatch.setattr("os.getppid", lambda: parent)
-    assert runner.is_started_by_systemd() is expected

@@ -141,13 +141,13 @@ def test_options_of_a_later_start_are_applied_or_kept(served):
     assert served.stop() == 0
 
     banner = served.start("--secure", "--redis-port", str(redis + 1))
-    assert "TOKEN=ey" in banner
+    assert "TOKEN=$(" in banner
     assert paste(banner) == "Hello"
     assert listening(served) == {(port, True) for port in (*ports, redis + 1)}
     assert served.stele("get", "--key", "early").strip() == "early"
     assert "local" in served.stele("token", "list")
     assert served.stop() == 0
-    assert re.search("TOKEN=(.*)", banner)[1] not in served.errors
+    assert "eyJ" not in banner + served.errors
 
     with socket.create_server(("127.0.0.1", redis + 1)):
         assert "choose another --redis-port" in served.rejection("--redis-port", str(redis + 1))

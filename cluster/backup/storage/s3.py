@@ -212,7 +212,9 @@ class S3(RemoteStorage):
         stored, response = None, dict[str, Any]()
         with suppress(FileNotFoundError), self._translate_errors(MANIFEST_FILE):
             response = self._client.get_object(**where)
-            with response["Body"] as body:
+            # ``as`` would give urllib3's stream, whose errors boto3 does not translate.
+            body = response["Body"]
+            with body:
                 stored = body.read()
         if stored == content:
             return response

@@ -1,8 +1,11 @@
 """A manifest has a condition wherever the server allows one, and a follower warns otherwise."""
 
 from contextlib import suppress
+from io import BytesIO
 
 import pytest
+from botocore.response import StreamingBody
+from urllib3.exceptions import ProtocolError
 
 from tests.support import buckets
 
@@ -130,6 +133,24 @@ def test_lost_response_is_not_mistaken_for_another_writer(monkeypatch):
         for content in (b"first", b"second", b"third"):
             storage.write_or_replace_file(NAME, content)
     assert bucket.current() == {KEY: b"third"}
+
+
+def test_download_that_breaks_off_after_a_lost_response_is_an_os_error(monkeypatch):
+    class BrokenStream(BytesIO):
+        def read(self, *_):
+            raise ProtocolError("Connection broken")
+
+    def send_twice(**arguments):
+        put(**arguments)
+        return put(**arguments)
+
+    bucket = Server()
+    storage, put = buckets.storage_in(monkeypatch, bucket), bucket.put_object
+    with storage.lock():
+        bucket.put_object = send_twice
+        bucket.get_object = lambda **_: {"Body": StreamingBody(BrokenStream(), 5)}
+        with pytest.raises(OSError, match="Connection broken"):
+            storage.write_or_replace_file(NAME, b"first")
 
 
 def test_conflict_does_not_cost_the_condition(monkeypatch):

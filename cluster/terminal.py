@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 import typer
 
+from cluster.errors import CommandError, UsageError
 from cluster.redaction import Redactor
 from kvnode.runtime import streams
 from kvnode.views.pasting import wrap_text
@@ -178,3 +179,15 @@ def print_text(console: Console, text: str) -> None:
     text = redactor().redact_message(text)
     wrapped_text = wrap_text(text, console.width) if console.is_terminal else text
     console.print(wrapped_text, markup=False, highlight=False, soft_wrap=True)
+
+
+def confirm(question: str, outcome: str) -> None:
+    """Ask before a step that cannot be undone. Raises CommandError with ``outcome`` if not."""
+    if not _has_terminal():
+        raise UsageError(f"{outcome}. There is no terminal to ask. Pass --yes to confirm.")
+    if not typer.confirm(question, err=True):
+        raise CommandError(f"{outcome}.")
+
+
+def _has_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()

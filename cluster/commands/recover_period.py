@@ -13,10 +13,10 @@ import typer
 
 from cluster.commands.options import Invocation
 from cluster.commands.times import Period
-from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
+from cluster.errors import EXIT_DEGRADED, translate_keyboard_interrupt
 from cluster.recovery.driver import PeriodRecovery
 from cluster.recovery.misses import explain_miss
-from cluster.terminal import escape_control_characters, progress_bars
+from cluster.terminal import confirm, escape_control_characters, progress_bars
 from kvnode.views.formatting import format_count, format_duration, format_time
 from kvnode.views.recovery import DocumentRecovery, RecoveryResult, RecoverySelection
 
@@ -64,20 +64,13 @@ def recover_period(
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _has_terminal() -> bool:
-    return sys.stdin is not None and sys.stdin.isatty()
-
-
 def _confirm(recovery: PeriodRecovery) -> None:
     """Ask before a document is recovered, or a copy is erased."""
     count, copies = recovery.planned_counts["recoverable"], recovery.copy_count
     if not (count or copies):
         return
     erase = f", and erase {format_count(copies, 'copy', 'copies')}" * bool(copies)
-    if not _has_terminal():
-        raise UsageError("nothing was recovered, because there is no terminal to ask. Pass --yes.")
-    if not typer.confirm(f"Recover {format_count(count, 'document')}{erase}?", err=True):
-        raise CommandError("nothing was recovered.")
+    confirm(f"Recover {format_count(count, 'document')}{erase}?", "nothing was recovered")
 
 
 def _recover_with_progress(

@@ -45,7 +45,7 @@ def test_tenant_gets_its_deleted_documents_back_and_nothing_else(secure, tmp_pat
         assert "Pass --yes" in secure.stele(*SINCE, exit_code=2).stderr
         assert "reuse_deleted_keys" in secure.stele(*SINCE, "--with-keys", exit_code=1).stderr
         with monkeypatch.context() as patch:
-            patch.setattr("cluster.commands.recover_period._has_terminal", lambda: True)
+            patch.setattr("cluster.terminal._has_terminal", lambda: True)
             assert (
                 "nothing was recovered" in secure.stele(*SINCE, content=b"n\n", exit_code=1).stderr
             )

@@ -57,6 +57,7 @@ ARGUMENTS = {
     "export": ("export.jsonl",),
     "layout stage": ("--weight a1=2",),
     "load": ("documents.jsonl",),
+    "clean": ("--yes",),
     "node-keys add": ("{var}/node-keys",),
     "node-keys adopt": ("abcdef",),
     "node-keys create": ("{var}/node-keys",),

@@ -50,7 +50,9 @@ def test_new_secure_cluster_serves_the_printed_examples_and_follows_its_cluster_
     assert "TOKEN=$(" in later
     for examples in (printed, later):
         assert paste(cluster, examples, document_id)["content"] == "Hello, Stele"
-    cluster.stele("clean")
+    assert "is secure, so nothing was removed" in cluster.stele("clean", exit_code=2).stderr
+    assert cluster.running()
+    cluster.stele("clean", "--yes")
     assert not cluster.var.root.exists()
 
 

@@ -54,7 +54,7 @@ def other_cluster_on_the_port(site):
     else:
         site.sh(f"stele up --cluster other --nodes=1 --regions=1 --port-base={site.port_base}")
         assert "stop the other cluster" in site.advice("taken")
-    site.sh("stele clean --cluster other")
+    site.sh("stele clean --yes --cluster other")
     site.follow_advice("down")
 
 

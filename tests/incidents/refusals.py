@@ -43,7 +43,7 @@ def catch_up_without_a_usable_backup(site):
     site.stop("a1")
     site.sh("rm -rf foreign foreign-backup; stele up --cluster foreign --nodes 1 --regions 1 "
             f"--port-base {site.port_base + 100} --config /dev/null; "
-            "stele backup foreign-backup --cluster foreign; stele clean --cluster foreign; "
+            "stele backup foreign-backup --cluster foreign; stele clean --yes --cluster foreign; "
             f"chown -R --reference {site.backup}.away foreign-backup; "
             f"mv foreign-backup {site.backup}")  # fmt: skip
     assert "is not the current backup" in site.refusal()
@@ -214,7 +214,7 @@ def restore_into_another_cluster(site):
     shape = f"--regions=1 --port-base={site.port_base} --config=config.toml"
     site.sh(f"stele up --cluster other {shape}")
     refusal = site.sh(f"stele restore {site.backup} --cluster other", 2)
-    site.sh("stele clean --cluster other")
+    site.sh("stele clean --yes --cluster other")
     site.follow(f"{commands_in(refusal)[0]} {shape}", NEW="new", OLD=site.directory)
     site.directory = "new"
     site.stele("restore", site.backup)

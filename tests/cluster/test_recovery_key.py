@@ -13,7 +13,7 @@ from kvnode.security.tokens import Scope
 from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.views import routes
 from tests.cluster.hosts import Hosts, ask
-from tests.support.backups import new_keys
+from tests.support.backups import new_keys, record_dropped_recipient, stored_files
 from tests.support.clusters import typed
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -91,7 +91,18 @@ def test_missing_key_and_dropped_recipient_are_reported_until_they_are_settled(h
     assert all("is not encrypted" in printed for printed in run(hosts, "backup backup"))
     assert backup_findings(hosts) == ["backup-unencrypted"]
     file.touch(0o600)
-    for word in ("recipient", "comment", "comment", "recipient", "comment", "removed", "note"):
+    for remedy in ("recipient", "removed"):
+        file.write_text(f"{text}# recipient: {safe}\n")
+        run(hosts, "backup backup")
+        before = stored_files(hosts.root / "backup")
+        file.write_text(text)
+        for words in ("backup backup", "erase --subject ann --backup backup"):
+            assert f"# removed: {safe}" in run(hosts, words, exit_code=1)[1]
+        assert stored_files(hosts.root / "backup") == before
+        file.write_text(f"{text}# {remedy}: {safe}\n")
+        assert "no longer opens" not in run(hosts, "backup backup")[1]
+    record_dropped_recipient(hosts.root / "backup", safe)
+    for word in ("comment", "removed", "note"):
         file.write_text(f"{text}# {word}: {safe}\n")
         is_dropped = word == "comment"
         for words in ("backup backup", "backup verify backup"):

@@ -15,7 +15,7 @@ from kvnode.views import routes
 from kvnode.views.former_disks import REPLACED, FormerDisk, encode_former_disk
 from scripts.stage.cluster import wait_until
 from tests.cluster.hosts import Hosts
-from tests.support.backups import new_keys
+from tests.support.backups import new_keys, record_dropped_recipient
 from tests.support.clusters import QUICK
 
 pytestmark = pytest.mark.cluster
@@ -149,9 +149,8 @@ def test_cluster_state_survives_the_loss_of_all_disks(tmp_path):
             hosts.stele(*command.split(), content=b"text" * 1000)
         disk = encode_former_disk(FormerDisk("a2", "a", REPLACED, 7))
         Cluster(hosts.var).send_to_all(routes.RESTORE_ACCESS(body=[disk]))
-        shared, (safe,) = tmp_path / "shared.key", new_keys().recipients
-        shared.write_text(f"{hosts.var.backup_key_file.read_text()}# recipient: {safe}\n")
-        hosts.stele("backup", "backup", "--backup-key", str(shared))
+        hosts.stele("backup", "backup")
+        record_dropped_recipient(tmp_path / "backup", *new_keys().recipients)
         hosts.stele("backup", "backup")
         saved = read_manifest(tmp_path / "backup").configuration
         before = {kind: observe(hosts) for kind, observe in STATE.items() if callable(observe)}

@@ -4,6 +4,7 @@ import hashlib
 from compression import zstd
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.backup.format.manifest import (
     MANIFEST_VERSION_MAX,
@@ -11,6 +12,7 @@ from cluster.backup.format.manifest import (
     BackupLayer,
     LayerPart,
     Manifest,
+    read_manifest,
     write_manifest,
 )
 from cluster.backup.keys.key_file import generate_key, parse_keys
@@ -68,3 +70,8 @@ def _partition(text):
 def _write(directory, name, content):
     (directory / name).write_bytes(content)
     return BackupFile(name, len(content), hashlib.sha256(content).hexdigest())
+
+
+def record_dropped_recipient(directory, recipient):
+    """Change a manifest as a run of release 0.9 did if its key file lacked that recipient."""
+    write_manifest(directory, replace(read_manifest(directory), dropped_recipients=(recipient,)))

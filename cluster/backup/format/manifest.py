@@ -266,6 +266,24 @@ def require_keys(storage: Storage, manifest: Manifest) -> None:
         raise BackupError(problem)
 
 
+def describe_unfit_keys(storage: Storage, manifest: Manifest) -> str:
+    """Return a message unless the storage's keys open a backup and keep its recipients, or ""."""
+    dropped = storage.keys.find_dropped(manifest.all_recipients)
+    if (missing := describe_missing_key(storage, manifest)) or not dropped:
+        return missing
+    return (
+        f"the key {dropped[0]} would no longer open {storage}, because {storage.keys.source} "
+        "lacks that recipient. Install the current key file, or confirm the removal with the "
+        f"line `# removed: {dropped[0]}` in it."
+    )
+
+
+def require_keys_for_writing(storage: Storage, manifest: Manifest) -> None:
+    """Raise BackupError unless the storage's keys open a backup and keep its recipients."""
+    if problem := describe_unfit_keys(storage, manifest):
+        raise BackupError(problem)
+
+
 def checksum_file(name: str, file: IO[bytes]) -> BackupFile:
     """Return the size and SHA-256 of an open file."""
     file.seek(0)

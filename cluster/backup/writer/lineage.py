@@ -38,7 +38,7 @@ from cluster.backup.format.manifest import (
     FollowState,
     Manifest,
     describe_cluster_mismatch,
-    describe_missing_key,
+    describe_unfit_keys,
 )
 from cluster.backup.storage.backends import BackupError, Storage
 from cluster.backup.writer.verdict import Verdict
@@ -226,14 +226,8 @@ def check_identity(storage: Storage, manifest: Manifest, info: BackupClusterInfo
 
 def check_keys(storage: Storage, manifest: Manifest) -> None:
     """Raise WrongTarget unless the keys open a backup and keep its recipients (rule 7)."""
-    if problem := describe_missing_key(storage, manifest):
+    if problem := describe_unfit_keys(storage, manifest):
         raise WrongTarget(problem)
-    if dropped := storage.keys.find_dropped(manifest.all_recipients):
-        raise WrongTarget(
-            f"the key {dropped[0]} would no longer open {storage}, because {storage.keys.source} "
-            "lacks that recipient. Install the current key file, or confirm the removal with the "
-            f"line `# removed: {dropped[0]}` in it."
-        )
 
 
 def check_is_encrypted(storage: Storage, info: BackupClusterInfo) -> None:

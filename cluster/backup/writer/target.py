@@ -35,7 +35,7 @@ from cluster.backup.format.manifest import (
     Manifest,
     describe_cluster_mismatch,
     read_manifest,
-    require_keys,
+    require_keys_for_writing,
     write_manifest,
 )
 from cluster.backup.steps import Steps
@@ -109,7 +109,7 @@ class Target:
         if stored := read_manifest(storage):
             if mismatch := describe_cluster_mismatch(storage, stored, info):
                 raise BackupError(f"{mismatch}; choose another location.")
-            require_keys(storage, stored)
+            require_keys_for_writing(storage, stored)
             require_all_files(storage, stored)
         manifest = stored or _new_manifest(storage, info)
         target = cls(storage, manifest, random_bytes, is_new=stored is None)
@@ -125,6 +125,8 @@ class Target:
         random_bytes: Callable[[int], bytes],
     ) -> Target:
         """Return a backup without layers, whose first commit replaces the stored one."""
+        if stored and storage.keys.find_dropped(stored.all_recipients):
+            require_keys_for_writing(storage, stored)
         target = cls(storage, empty, random_bytes)
         target._stored, target._protected = stored, {*storage.layer_file_sizes(), MANIFEST_FILE}
         return target
@@ -243,7 +245,7 @@ def check_is_backup_of(storage: Storage, cluster_info: BackupClusterInfo) -> Non
     if manifest := read_manifest(storage):
         if mismatch := describe_cluster_mismatch(storage, manifest, cluster_info):
             raise BackupError(f"{mismatch}; pass the location of this cluster's backup.")
-        require_keys(storage, manifest)
+        require_keys_for_writing(storage, manifest)
         return
     # An interrupted first run leaves content, but no manifest.
     if not has_layer_files(storage):

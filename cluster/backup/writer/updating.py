@@ -232,19 +232,12 @@ def with_cluster_state(
         before,
         cluster_format=max(before.cluster_format, info.cluster_format),
         retention_ms=max(before.retention_ms, info.retention_ms),
-        dropped_recipients=_list_dropped_recipients(before, keys),
         access=merge_token_and_quota_entries(before.access or (), info.token_and_quota_entries),
         configuration=before.configuration or info.configuration,
         secure=before.secure or info.secure,
         rotations=max(before.rotations, info.rotations),
         recipients=before.recipients if before.files() else keys.recipients,
     )
-
-
-def _list_dropped_recipients(manifest: Manifest, keys: BackupKeys) -> tuple[str, ...]:
-    """Return the recipients that earlier runs have dropped, and those that this run will drop."""
-    dropping = keys.find_dropped(manifest.all_recipients)
-    return tuple(sorted({*manifest.dropped_recipients, *dropping}))
 
 
 def partitions_per_group(info: BackupClusterInfo) -> int:

@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from kvnode.runtime.paths import is_file
+
 IGNORE_FILE: Final = ".gitignore"
 _HEADER: Final = "# Created by Stele, because this directory holds keys or documents.\n"
 
@@ -22,5 +24,5 @@ def create_ignore_file(directory: Path, patterns: Iterable[str] = ("*",)) -> Non
 
 def is_own_ignore_file(path: Path) -> bool:
     """Return whether ``create_ignore_file`` has written this file."""
-    is_candidate = path.name == IGNORE_FILE and path.is_file()
+    is_candidate = path.name == IGNORE_FILE and is_file(path)
     return is_candidate and path.read_bytes().startswith(_HEADER.encode())

@@ -25,6 +25,7 @@ from kvnode.config.commands import quote_path
 from kvnode.config.key_list_format import format_key_list, looks_like_keys
 from kvnode.config.ownership import acting_as_owner
 from kvnode.config.secret import LOCAL_SECRET_FILE, file_permission_problem
+from kvnode.runtime.paths import exists, is_dir, is_file
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.sealing.node_keys import LISTED_KEYS_MAX, NODE_KEY_BYTES, NodeKey
 
@@ -59,7 +60,7 @@ class LockedKeyList:
         self._write([key for key in self._read() if NodeKey(key).name != name])
 
     def _read(self) -> list[bytes]:
-        if not self._target.is_file():
+        if not is_file(self._target):
             raise UsageError(
                 f"{self._path} is not a file. Check the path, or restore the list from your copy."
             )
@@ -103,7 +104,7 @@ class LockedKeyList:
     def _require_first_key_of_service(self, keys: Sequence[bytes]) -> None:
         """Apply rule 5."""
         loaded = key_list.CREDENTIALS_DIRECTORY / self._path.name
-        if is_credential_source(self._path) and loaded.exists():
+        if is_credential_source(self._path) and exists(loaded):
             with loaded.open("rb") as file:
                 first = key_list.read_keys_from(file, loaded)[0]
             if first not in keys:
@@ -126,7 +127,7 @@ def lock_key_list(path: Path) -> Iterator[LockedKeyList]:
         )
     if source := key_list.credential_source(target):
         raise UsageError(f"{path} is systemd's copy of a credential. Pass {source} instead.")
-    if not target.parent.is_dir():
+    if not is_dir(target.parent):
         raise UsageError(f"there is no directory {target.parent}. Create or mount it first.")
     # The list itself cannot hold the lock, because it is replaced.
     with acting_as_owner(path):

@@ -25,6 +25,7 @@ from cluster.errors import CommandError
 from cluster.install.defaults import SERVICE_FILE
 from kvnode.config.tomlfile import read_text
 from kvnode.errors import ConfigError
+from kvnode.runtime.paths import is_dir
 
 #: Exists if systemd runs this machine; see sd_booted(3).
 SYSTEMD_DIRECTORY: Final = Path("/run/systemd/system")
@@ -126,7 +127,7 @@ def find_service(directory: Path) -> Service | None:
         settings = dict(parse_unit_settings(SERVICE_FILE.read_text(encoding="utf-8")))
         words = split_unit_command(settings.get("ExecStart", ""))
         served, *options = words[words.index("serve") + 1 :]
-        if SYSTEMD_DIRECTORY.is_dir() and os.path.realpath(served) == os.path.realpath(directory):
+        if is_dir(SYSTEMD_DIRECTORY) and os.path.realpath(served) == os.path.realpath(directory):
             return Service(options)
     return None
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from cluster.errors import UsageError
+from kvnode.runtime.paths import is_dir
 from kvnode.security.tokens import (
     ISSUER_CLOCK_SKEW_MAX_S,
     TOKEN_LENGTH_MAX,
@@ -35,7 +36,7 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
     """Replace each directory with its entries, except hidden ones. Raises OSError."""
     files: list[Path] = []
     for path in paths:
-        if path.is_dir() and _link_owner(path) in (None, 0, os.geteuid()):
+        if is_dir(path) and _link_owner(path) in (None, 0, os.geteuid()):
             files += sorted(entry for entry in path.iterdir() if not entry.name.startswith("."))
         else:
             files.append(path)

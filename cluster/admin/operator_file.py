@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvnode.runtime.paths import exists
 from kvnode.security.identity import DEFAULT_OPERATOR_NAME, TlsCredentials
 from kvnode.views.expiry import OPERATOR_EXPIRY_WARNING_S, certificate_expiry_warning
 from kvnode.views.findings import Finding, Severity, make_finding
@@ -79,4 +80,4 @@ class OperatorFile(NamedTuple):
 
     @property
     def _is_beside_ca_key(self) -> bool:
-        return self.path.with_name(CA_KEY_FILE).exists()
+        return exists(self.path.with_name(CA_KEY_FILE))

@@ -8,6 +8,7 @@ from typing import Final
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.storage.backends import BackupError, DirectoryStorage, Storage
 from cluster.directory import ClusterDirectory
+from kvnode.runtime.paths import exists
 
 #: Where a backup is: a storage backend, a directory, or a string with a path or an S3 URL.
 Location = Storage | Path | str
@@ -48,7 +49,7 @@ def describe_shared_disk(location: str, var: ClusterDirectory) -> str:
 
 
 def _device_of(path: Path) -> int:
-    return next(filter(Path.exists, (path, *path.absolute().parents))).stat().st_dev
+    return next(filter(exists, (path, *path.absolute().parents))).stat().st_dev
 
 
 def parse_s3_url(location: str) -> tuple[str, str]:

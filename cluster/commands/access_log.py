@@ -21,6 +21,7 @@ from kvnode.admin.access_trails import hash_for_search
 from kvnode.config.secret import read_secret
 from kvnode.errors import ConfigError, MalformedAdminRequest
 from kvnode.model.access_hashes import AccessHasher
+from kvnode.runtime.paths import exists
 from kvnode.views import routes
 from kvnode.views.access_log import AccessHash, AccessHashRequest, AccessLine
 from kvnode.views.formatting import format_count
@@ -113,7 +114,7 @@ def search(
 
 def _hash(call: Invocation, request: AccessHashRequest) -> AccessHash:
     """Compute a hash with a local cluster's secret, or else request it from a node."""
-    if call.var.is_remote or not call.var.secret_file.exists():
+    if call.var.is_remote or not exists(call.var.secret_file):
         return call.cluster.send_to_any(routes.HASH_FOR_ACCESS_LOG(body=request))
     cluster_id = bytes.fromhex(call.var.settings(allow_expired=True).cluster_id)
     try:

@@ -13,6 +13,7 @@ from cluster.commands.options import Invocation, path
 from cluster.errors import UsageError
 from cluster.key_sources import find_node_keys
 from kvnode.config.encodings import UnreadableFileError, decode_text
+from kvnode.runtime.paths import is_dir
 from kvnode.views.formatting import format_count, format_list
 
 _STDIN: Final = Path("-")
@@ -68,7 +69,7 @@ def audit(
     The text must match byte for byte. A text of fewer than six bytes may match by chance. The exit
     code is 0 only if the text was not found and every file was checked.
     """
-    if not directory.is_dir():
+    if not is_dir(directory):
         raise UsageError(f"{directory} is not a directory. Pass a node's data directory.")
     texts = _read_texts(file or _STDIN, by_line=lines)
     sources = find_node_keys(directory, keys or (), [call.var.root])

@@ -18,11 +18,12 @@ from cluster.commands.backup_keys import describe_key_change, warn_of_key_accide
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError, UsageError, explain_write_errors
 from cluster.terminal import print_stderr
+from kvnode.runtime.paths import is_file
 from kvnode.views import routes
 
 
 def is_tar_backup(target: str) -> bool:
-    return target == "-" or (not is_url(target) and Path(target).is_file())
+    return target == "-" or (not is_url(target) and is_file(Path(target)))
 
 
 def check_backup_target(cluster: Cluster, target: str, keys: BackupKeys) -> None:

@@ -34,6 +34,7 @@ from cluster.install.defaults import (
 from cluster.install.earlier import Joined, Served
 from cluster.local.foreground import PORT_DEFAULT
 from kvnode.config.ports import PORT_MAX
+from kvnode.runtime.paths import exists
 
 
 def install(
@@ -158,7 +159,7 @@ def _choose_host(
     program: Path, node_file: Path | None, kept: dict[str, Any], once: Once
 ) -> FirstHost | JoinedHost:
     """Combine the options with the earlier ones. ``kept`` has fields of ``Served``."""
-    old = earlier.parse_unit(changes.read_text(SERVICE_FILE)) if SERVICE_FILE.exists() else None
+    old = earlier.parse_unit(changes.read_text(SERVICE_FILE)) if exists(SERVICE_FILE) else None
     if node_file or isinstance(old, Joined):
         if isinstance(old, Served):
             raise UsageError(

@@ -26,6 +26,7 @@ from cluster.install.defaults import (
 from cluster.install.earlier import Served
 from cluster.install.users import service_can_access
 from cluster.local.credentials import authority_file
+from kvnode.runtime.paths import exists
 from kvnode.topology.settings import host_and_port
 
 
@@ -190,7 +191,7 @@ def _unit(program: Path, served: Served) -> str:
 def _s3_credentials() -> Iterator[Change]:
     """Give this process the credentials that the service will have, and no others."""
     given = {name: os.environ.pop(name) for name in [*os.environ] if name.startswith("AWS_")}
-    if S3_FILE.exists():
+    if exists(S3_FILE):
         saved = read_variables(S3_FILE)
         for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL"):
             if given.get(name) not in (None, saved.get(name)):

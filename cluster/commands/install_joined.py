@@ -19,6 +19,7 @@ from cluster.local.processes import check_ports_free
 from cluster.local.supervisor import read_node_file
 from kvnode.config.key_list import credential_source, key_list_path
 from kvnode.config.ports import node_ports
+from kvnode.runtime.paths import exists
 from kvnode.security.authority import issued_at_s
 from kvnode.security.contexts import client_context
 from kvnode.views.formatting import format_list
@@ -53,7 +54,7 @@ class JoinedHost:
             yield from changes.directory(self.cluster.parent)
             yield changes.secret_file(self.cluster, self._given.read_text(encoding="utf-8"))
         was_ready = False
-        if SERVICE_FILE.exists() and service.is_started():
+        if exists(SERVICE_FILE) and service.is_started():
             was_ready = service.is_ready(self._nodes)
         else:
             check_ports_free(node_ports(self._nodes), f"install {self._names[0]} on its own host")
@@ -95,12 +96,12 @@ class JoinedHost:
 
     def _key_lists(self) -> Iterator[Change]:
         """Create the node keys that the file names. Existing data needs its existing list."""
-        fresh = (name for name in self._names if not (DATA_DIRECTORY / name).exists())
+        fresh = (name for name in self._names if not exists(DATA_DIRECTORY / name))
         paths = {key_list_path(self._settings.storage, self.cluster, name) for name in fresh}
         for path in sorted(filter(None, paths)):
             source = credential_source(path)
             target = source or Path(os.path.normpath(path))
-            if not target.exists():
+            if not exists(target):
                 yield from changes.directory(target.parent, 0o700 if source else 0o755)
                 self._new_key_lists.append(target)
                 yield changes.command(str(self._program), "node-keys", "create", str(target))

@@ -22,6 +22,7 @@ from cluster.hosts.rotation_status import (
     fetch_presented_certificate,
     fetch_reports,
 )
+from kvnode.runtime.paths import exists
 from kvnode.views import routes
 from kvnode.views.findings import describe_finding
 from kvnode.views.formatting import format_list
@@ -145,5 +146,5 @@ def _report_certificates_not_renewed(call: Invocation, own: OperatorFile, report
     for finding in expiring_operator_file_findings(own, reports):
         message = describe_finding(finding)
         call.report(message.summary if finding.values["file"] == own.path.name else str(message))
-    if call.var.load_balancer_config_file.exists() and not call.var.settings().tls.certificate:
+    if exists(call.var.load_balancer_config_file) and not call.var.settings().tls.certificate:
         call.report("the load balancer keeps its certificate until `stele restart edge`")

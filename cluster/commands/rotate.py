@@ -30,6 +30,7 @@ from cluster.hosts.rotation_status import (
     token_arguments,
 )
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
+from kvnode.runtime.paths import exists
 from kvnode.security.trust import Stage
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.credentials import REPLACED_TOKEN_IN_USE_S
@@ -225,7 +226,7 @@ def _describe_lagging(
             advice = "name it with --service HOST:OPS_PORT, unless it is not yours"
         elif name not in nodes:
             advice = "check that it runs, or start it with a current node file"
-        elif not (file := files.node_file_path(name)).exists():
+        elif not exists(file := files.node_file_path(name)):
             advice = "run this command also where its node file is, or copy that file here"
         else:
             advice = describe_finding(

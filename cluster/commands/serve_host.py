@@ -29,6 +29,7 @@ from cluster.local import (
 )
 from cluster.local.foreground import ServeOptions
 from cluster.terminal import print_stderr
+from kvnode.runtime.paths import exists
 from kvnode.storage.restore_marker import mark_as_outdated
 from kvnode.topology.settings import NodeSettings
 
@@ -122,7 +123,7 @@ class DirectoryHost:
         identity = startup.require_identity(var, storage, manifest)
         ca_key = startup.read_saved_ca_key(file, manifest, identity) if file else None
         authority = credentials.authority_file(var)
-        if ca_key and authority.exists() and ca_key.certificate not in authority.read_text():
+        if ca_key and exists(authority) and ca_key.certificate not in authority.read_text():
             raise UsageError(
                 f"the restore of {var.root} has started with a new CA. Omit --ca-key, or restore "
                 "into an empty directory."
@@ -170,7 +171,7 @@ class DirectoryHost:
                 "update of the backup, revoke it again"
             )
         # An earlier attempt has either created this CA, or set a database of this host aside.
-        condition = "if this host is new, " * authority.exists()
+        condition = "if this host is new, " * exists(authority)
         advice = f"{condition}applications need new tokens, and the new {authority}"
         return advice * self._options.secure
 

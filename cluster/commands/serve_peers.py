@@ -16,6 +16,7 @@ from cluster.hosts.plan import parse_host_spec
 from cluster.local.foreground import ServeOptions
 from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity
+from kvnode.runtime.paths import exists
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import format_count, format_list
 
@@ -91,7 +92,7 @@ def replace_first_host(
         f"tokens and ca.crt. Once the old disk is wiped, run `stele wiped {FIRST_NODE}`"
     )
     if files := [
-        path for path in list_referenced_files(replacement.settings) if not Path(path).exists()
+        path for path in list_referenced_files(replacement.settings) if not exists(Path(path))
     ]:
         print_stderr(f"stele: the node needs {format_list(files)}. Copy that from another host.")
 

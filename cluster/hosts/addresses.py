@@ -9,6 +9,7 @@ from typing import Final
 
 from cluster.errors import UsageError
 from cluster.hosts.plan import HostSpec
+from kvnode.runtime.paths import exists
 from kvnode.security.identity import ANY_IPV4
 from kvnode.security.listener import ALL_INTERFACES
 from kvnode.topology.settings import is_ip_address, is_loopback
@@ -63,7 +64,7 @@ def wildcard_for(host: str) -> str:
 def find_rival_listener(ports: Collection[int], own: str, wildcard: str) -> str:
     """Return an address that keeps a node from widening its listeners from ``own``, or ""."""
     tables = ("tcp", "tcp6") if wildcard == ALL_INTERFACES else ("tcp",)
-    for table in filter(Path.exists, (Path("/proc/net", name) for name in tables)):
+    for table in filter(exists, (Path("/proc/net", name) for name in tables)):
         for line in table.read_text(encoding="ascii").splitlines()[1:]:
             _, local, _, state, *_ = line.split()
             digits, _, port = local.partition(":")

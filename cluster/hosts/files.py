@@ -43,6 +43,7 @@ from kvnode.config.clusterfile import override_settings, read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credentials, read_trust_bundle
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.writing import write_credentials_file
+from kvnode.runtime.paths import exists
 from kvnode.security.identity import (
     DEFAULT_OPERATOR_NAME,
     VALID_NAME_HELP_TEXT,
@@ -66,7 +67,7 @@ def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
     settings = read_cluster_file(var.cluster_file)
     if var.credentials.has_cluster() and (settings.secure or not var.is_remote):
         keys = _read_current_ca_key_file(var.credentials.cluster_file)
-    elif var.inherited_ca_key_file.exists():
+    elif exists(var.inherited_ca_key_file):
         keys = CaKeyFile.read(var.inherited_ca_key_file)
     else:
         return ClusterIdentity(settings.cluster_id, read_secret(var.secret_file).hex())
@@ -75,7 +76,7 @@ def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
 
 def _read_current_ca_key_file(operator_file: Path) -> CaKeyFile:
     path = operator_file.with_name(CA_KEY_FILE)
-    if not path.exists():
+    if not exists(path):
         raise UsageError(
             f"{path} is missing, and is needed to sign certificates. Copy the key to that "
             "path, or run this command on the machine that has it."
@@ -118,7 +119,7 @@ def create_cluster_directory(
         signing: An existing certificate authority. By default a new one is generated.
         backup_key: The text of ``backup.key``, if the cluster gets one.
     """
-    if root.exists():
+    if exists(root):
         warning = ClusterDirectory(root).warn_of_backup_keys()
         raise UsageError(f"{root} already exists. Choose another name, or remove it.{warning}")
     root.parent.mkdir(parents=True, exist_ok=True)
@@ -396,14 +397,14 @@ class ClusterFiles:
         if not is_valid_name(name):
             raise UsageError(f"{name!r} is not a valid operator name: {VALID_NAME_HELP_TEXT}.")
         path = self.root / f"{DEFAULT_OPERATOR_NAME}-{name}{CREDENTIALS_FILE_SUFFIX}"
-        existing = read_trust_bundle(path) if path.exists() else None
+        existing = read_trust_bundle(path) if exists(path) else None
         is_obsolete = existing and (
             existing.generation < self.operator_bundle().generation
             or OperatorFile(path, existing.authority, existing.credentials[0]).expiry_finding(
                 time.time()
             )
         )
-        if path.exists() and not is_obsolete:
+        if exists(path) and not is_obsolete:
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")
         settings = read_cluster_file(self._directory.cluster_file)
         write_credentials_file(

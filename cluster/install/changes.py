@@ -30,6 +30,7 @@ from cluster.install.users import (
 )
 from cluster.local.refused_backup import read_refused_backup_id, save_refused_backup_id
 from cluster.terminal import print_stderr
+from kvnode.runtime.paths import exists, is_dir
 from kvnode.storage.disk import replace_file, sync_directory
 
 #: Gets a copy of each file that the operator may have edited, before it is replaced.
@@ -75,7 +76,7 @@ def command(*words: str) -> Change:
 
 def read_text(path: Path) -> str:
     """Return the text of one of root's files, or "" if it does not exist."""
-    return path.read_text(encoding="utf-8", errors="replace") if path.exists() else ""
+    return path.read_text(encoding="utf-8", errors="replace") if exists(path) else ""
 
 
 def new_user(restored: Path | None) -> Iterator[Change]:
@@ -88,7 +89,7 @@ def new_user(restored: Path | None) -> Iterator[Change]:
 
 
 def directory(path: Path, mode: int = 0o755) -> Iterator[Change]:
-    if not path.is_dir():
+    if not is_dir(path):
         yield Change(f"create {path}", partial(path.mkdir, mode, parents=True))
 
 
@@ -100,7 +101,7 @@ def service_directory(path: Path) -> Iterator[Change]:
         os.chown(path, *service_user())
         path.chmod(0o700)
 
-    if not path.is_dir():
+    if not is_dir(path):
         yield Change(f"create {path} for the user {SERVICE_USER}", apply)
     elif (user := find_service_user()) is None or owner_of(path).uid != user.uid:
         yield Change(f"give {path} to the user {SERVICE_USER}", apply)

@@ -24,6 +24,7 @@ from cluster.planner import plan_single_node
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.ports import node_ports
 from kvnode.config.secret import ClusterIdentity
+from kvnode.runtime.paths import exists, is_dir, is_file
 from kvnode.security.identity import ANY_IPV4
 from kvnode.topology.settings import ClusterSettings
 
@@ -41,7 +42,7 @@ _SYSTEMD_RUNS: Final = Path("/run/systemd/system")
 def check_host() -> None:
     if os.geteuid():
         raise UsageError("only root can install the service. Run this command with sudo.")
-    if not _SYSTEMD_RUNS.is_dir():
+    if not is_dir(_SYSTEMD_RUNS):
         raise UsageError(
             "systemd does not run on this host. To use another supervisor, see "
             "docs/reference/installation.md."
@@ -80,7 +81,7 @@ def check_adoption(printed_unit: str) -> list[str]:
     for mount in earlier.required_mounts(old_unit):
         if not mount.is_mount():
             raise UsageError(f"the service needs a disk at {mount}, but there is none. Mount it.")
-    is_other_file = PROGRAM_LINK.is_file() and not PROGRAM_LINK.is_symlink()
+    is_other_file = is_file(PROGRAM_LINK) and not PROGRAM_LINK.is_symlink()
     if is_other_file and own_program() != PROGRAM_LINK:
         raise UsageError(
             f"{PROGRAM_LINK} is not a link to Stele's program, and may lead to another cluster. "
@@ -98,7 +99,7 @@ def read_own_settings(directory: Path) -> ClusterSettings | None:
 
 def check_node(served: Served, own: ClusterSettings | None, *, is_started: bool) -> None:
     """Check the settings and the ports of ``stele serve``."""
-    if served.config and served.config.exists() and not service_can_access(served.config, os.R_OK):
+    if served.config and exists(served.config) and not service_can_access(served.config, os.R_OK):
         raise UsageError(
             f"the user {SERVICE_USER} cannot read {served.config}, which each start needs. Move it "
             "to /etc/stele, with the mode 0644."
@@ -129,7 +130,7 @@ def check_backup(
             keys = startup.read_own_keys(var)
     storage = storage_at(served.backup, keys)
     path = None if is_url(served.backup) else Path(served.backup)
-    if path and not (path.parent.is_dir() and service_can_access(path.parent, os.X_OK)):
+    if path and not (is_dir(path.parent) and service_can_access(path.parent, os.X_OK)):
         raise UsageError(
             f"{path.parent} does not exist, or the user {SERVICE_USER} cannot enter it. Check the "
             "location of the backup, and that its disk or share is mounted."
@@ -162,6 +163,6 @@ def _check_new_target(storage: Storage, *, must_restore: bool) -> None:
             f"there is a key for a restore, but {storage} has no backup. Check the location, and "
             "that its disk or share is mounted."
         )
-    exists = is_url(str(storage)) or Path(str(storage)).exists()
-    if exists and any(not name.startswith(".") for name in storage.top_level_names()):
+    is_present = is_url(str(storage)) or exists(Path(str(storage)))
+    if is_present and any(not name.startswith(".") for name in storage.top_level_names()):
         raise UsageError(f"{storage} has files, but no backup. Choose an empty location.")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from cluster.errors import UsageError
+from kvnode.runtime.paths import exists
 
 #: The link that puts the program on the PATH.
 PROGRAM_LINK: Final = Path("/usr/local/bin/stele")
@@ -31,7 +32,7 @@ def apply_host_defaults() -> None:
 
     Another copy of Stele, such as a checkout's, keeps its own defaults.
     """
-    if not (DEFAULTS_FILE.exists() and PROGRAM_LINK.resolve() == own_program().resolve()):
+    if not (exists(DEFAULTS_FILE) and PROGRAM_LINK.resolve() == own_program().resolve()):
         return
     wanted = {
         DEFAULTS_FILE: ("STELE_CLUSTER",),

@@ -35,6 +35,7 @@ from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.secret import ClusterIdentity
 from kvnode.config.writing import write_credentials_file
+from kvnode.runtime.paths import exists
 from kvnode.storage.disk import replace_file, sync_directory
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings, TlsSettings
 from kvnode.views import routes
@@ -58,7 +59,7 @@ def create_if_missing(var: ClusterDirectory, saved: CaKeyFile | None = None) -> 
         saved: The CA to use instead of a new one.
     """
     settings = read_cluster_file(var.cluster_file)
-    if not settings.secure or var.credentials.root.exists():
+    if not settings.secure or exists(var.credentials.root):
         return False
     hosts = [Host(node.id, (node,)) for node in settings.node]
     keys = saved or CaKeyFile.generate(read_cluster_id_and_secret(var), var.credentials.root.name)
@@ -71,7 +72,7 @@ def update_node_files(var: ClusterDirectory, names: Iterable[str]) -> None:
     """Copy the cluster file's settings into the operator's file and those of the named nodes."""
     settings, files, names = _settings_with_absolute_paths(var), ClusterFiles(var), set(names)
     for node in settings.node:
-        if node.id in names and not var.node_file(node.id).exists():
+        if node.id in names and not exists(var.node_file(node.id)):
             files.write_node_file(settings, Host(node.id, (node,)))
     for path in (*map(var.node_file, names), var.credentials.cluster_file):
         bundle = read_trust_bundle(path)
@@ -91,7 +92,7 @@ def issue_example_token(cluster: Cluster) -> str:
 def renewal_options(var: ClusterDirectory, node: NodeSettings) -> list[str]:
     """Return the options with which a node renews the certificates, if the CA's key is here."""
     file = api.operator_file_of(node)
-    if file is None or not (var.credentials.root / CA_KEY_FILE).exists():
+    if file is None or not exists(var.credentials.root / CA_KEY_FILE):
         return []
     command = processes.python_command("cluster", f"--cluster={var.root.absolute()}", "renew")
     command.append("--if-due")

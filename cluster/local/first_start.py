@@ -18,6 +18,7 @@ from typing import Final
 from cluster.directory import ClusterDirectory
 from cluster.local import processes
 from kvnode.config.clusterfile import read_cluster_file
+from kvnode.runtime.paths import exists
 from kvnode.topology.settings import ClusterSettings
 
 _FIXED_SETTINGS: Final = attrgetter(
@@ -39,7 +40,7 @@ def correct_settings(
 ) -> None:
     """If the first start has failed, adopt the settings that ``plan`` returns for a new cluster."""
     mark = var.first_start_file
-    is_pending = mark.exists() and mark.read_bytes() == var.cluster_file.read_bytes()
+    is_pending = exists(mark) and mark.read_bytes() == var.cluster_file.read_bytes()
     if not is_pending or processes.running_processes(var):
         return
     old, new = read_cluster_file(var.cluster_file), plan()

@@ -10,6 +10,7 @@ import os
 from collections.abc import Collection
 from pathlib import Path
 
+from kvnode.runtime.paths import exists
 from kvnode.topology.settings import ClusterSettings
 
 
@@ -26,7 +27,7 @@ class FounderStarts:
 
     def recorded(self) -> list[str]:
         """Return the founders that have started on this host before. Raises OSError."""
-        if not (self._line_by_founder and self.path.exists()):
+        if not (self._line_by_founder and exists(self.path)):
             return []
         lines = self.path.read_text(encoding="utf-8", errors="replace").splitlines()
         return [name for name, line in self._line_by_founder.items() if line in lines]

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.errors import ConfigError
+from kvnode.runtime.paths import is_file
 from kvnode.security.identity import ANY_IPV4
 
 #: Below the timeout in the Containerfile, so that the cause is reported.
@@ -34,7 +35,7 @@ class Listener(NamedTuple):
 
 def find_listener(default_directory: Path, processes: Path = Path("/proc")) -> Listener:
     """Return the port of the default directory's node, or else of a running node."""
-    if (file := default_directory / "cluster.toml").is_file():
+    if is_file(file := default_directory / "cluster.toml"):
         return _read_listener(file, "")
     for command_line in sorted(processes.glob("[0-9]*/cmdline")):
         words = []

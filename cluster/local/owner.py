@@ -22,6 +22,7 @@ from typing import Final
 from cluster.errors import CommandError
 from kvnode.config.ownership import Owner, acting_as, acting_as_owner
 from kvnode.runtime.memory_files import create_memory_file
+from kvnode.runtime.paths import is_dir
 
 #: The files in question are keys and settings.
 _FILE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -46,7 +47,7 @@ def keep_readable(path: Path, owner: Owner) -> Path:
         return path
     with acting_as_owner(path):
         # The command itself reports a path that is missing or unusable.
-        if not os.path.exists(path) or path.is_dir():  # noqa: PTH110 (never raises)
+        if not os.path.exists(path) or is_dir(path):  # noqa: PTH110 (never raises)
             return path
         with path.open("rb") as file:
             content, status = file.read(_FILE_BYTES_MAX + 1), os.fstat(file.fileno())

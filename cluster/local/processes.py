@@ -41,6 +41,7 @@ from cluster.errors import CommandError
 from cluster.local.logfiles import LogFile
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.ports import PortAssignment
+from kvnode.runtime.paths import exists
 
 #: ``struct flock``: l_type, l_whence, l_start, l_len, l_pid.
 _FLOCK_STRUCT: Final = struct.Struct("hhqqi0q")
@@ -243,7 +244,7 @@ def running_processes(var: ClusterDirectory) -> dict[str, Process]:
 
 def node_command(var: ClusterDirectory, node: str) -> list[str]:
     """Return the command line that runs a node of a local cluster."""
-    is_secure = var.node_file(node).exists() and read_cluster_file(var.cluster_file).secure
+    is_secure = exists(var.node_file(node)) and read_cluster_file(var.cluster_file).secure
     file = var.node_file(node) if is_secure else var.cluster_file
     files = ("--cluster-file", str(file.resolve()))
     secret = ("--secret-file", str(var.secret_file.resolve()))
@@ -259,7 +260,7 @@ def recoverable_damaged_databases(var: ClusterDirectory, node: str) -> tuple[str
     from kvnode.storage.places import SetAside  # noqa: PLC0415 (slow to import)
 
     set_aside = SetAside.DAMAGED.find(var.node_directory(node))
-    if all((aside / "TAKEN-BACK").exists() for aside in set_aside):
+    if all(exists(aside / "TAKEN-BACK") for aside in set_aside):
         return ()
     try:
         completed = subprocess.run(  # noqa: S603 (this interpreter and paths of VAR)
@@ -349,7 +350,7 @@ def exit_reason(log: Path, since_bytes: int, fallback: str) -> str:
     A note is added if the disk is full, because the real reason may then be missing from the log.
     """
     message = last_log_message(log, since_bytes) or fallback
-    if log.parent.exists() and not os.statvfs(log.parent).f_bavail:
+    if exists(log.parent) and not os.statvfs(log.parent).f_bavail:
         return f"{message}; the disk of {log.parent} is full, so free some space there"
     return message
 

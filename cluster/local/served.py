@@ -22,6 +22,7 @@ from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import processes
 from cluster.runner import Service, remove_serve_options
 from cluster.terminal import print_stderr, print_text
+from kvnode.runtime.paths import exists
 
 _START_TIMEOUT_S: Final = 300.0
 _POLL_INTERVAL_S: Final = 0.05
@@ -39,7 +40,7 @@ def start_service(var: ClusterDirectory, service: Service, console: Console) -> 
     ):
         pid, deadline_s = service.start(), time.monotonic() + _START_TIMEOUT_S
         while not ((process := processes.find(var, FIRST_NODE)) and process.pid == pid):
-            if not Path(f"/proc/{pid}").exists():
+            if not exists(Path(f"/proc/{pid}")):
                 raise CommandError(
                     f"the service has exited, and systemd keeps trying. {service.describe_log()}"
                 )

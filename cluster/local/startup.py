@@ -29,6 +29,7 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import processes
 from cluster.local.processes import Process, storage_tool_command_line
+from kvnode.runtime.paths import exists
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_list
@@ -207,7 +208,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
 
 
 def log_size(log: Path) -> int:
-    return log.stat().st_size if log.exists() else 0
+    return log.stat().st_size if exists(log) else 0
 
 
 def describe_unready_processes(pending: Sequence[StartingProcess]) -> str:

@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Final
 
 from cluster.directory import ClusterDirectory
+from kvnode.runtime.paths import exists
 
 _GROUP_READ_WRITE: Final = stat.S_IRGRP | stat.S_IWGRP
 
 
 def undo_fs_group(var: ClusterDirectory) -> bool:
     """Remove the group's access to the private files. Returns whether that was necessary."""
-    if not (var.secret_file.exists() and _is_shared_with_own_group(var.secret_file)):
+    if not (exists(var.secret_file) and _is_shared_with_own_group(var.secret_file)):
         return False
     paths = {*var.root.iterdir(), *var.credentials.root.glob("*")} - {var.secret_file}
     # The secret comes last, so that the next start completes an interrupted change.

@@ -26,6 +26,7 @@ import msgspec
 
 from docservice.client.certificates import explain_certificate_error
 from kvnode.runtime.log import Log
+from kvnode.runtime.paths import exists
 from kvnode.security.provider import IdentityProvider, UnusableKeySet
 from kvnode.topology.settings import AuthSettings
 
@@ -167,7 +168,7 @@ class _KeyRefresher:
 
     def load_cached_keys(self) -> None:
         """Use the keys that are cached on disk, unless they belong to another provider."""
-        if self._cache_path is None or not self._cache_path.exists():
+        if self._cache_path is None or not exists(self._cache_path):
             return
         trouble, settings = self.provider.fetch_error, self._settings
         try:

@@ -31,6 +31,7 @@ import msgspec
 from kvnode.capacity.capacity import MEMORY_HEADROOM_BYTES, OVERFLOW_CONNECTIONS_MIN
 from kvnode.errors import CannotStart
 from kvnode.runtime.log import Log
+from kvnode.runtime.paths import is_dir
 from kvnode.topology.settings import ClusterSettings
 
 _PROC_DIRECTORY: Final = Path("/proc")
@@ -127,7 +128,7 @@ def _cgroups_with_memory_limit(
         else:
             continue
         group = top / path.lstrip("/")
-        if not group.is_dir():
+        if not is_dir(group):
             # In a container the path may be that of the host.
             group = top
         for ancestor in (group, *group.parents):

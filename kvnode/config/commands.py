@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from kvnode.runtime.paths import exists
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.chart import HelmRelease
 from kvnode.views.pasting import CommandRewriter, RemoteCommandRewriter, needs_cluster_option
@@ -56,7 +57,7 @@ def console_command_rewriter(
     # The reader's working directory is unknown.
     root = (home.parent if is_secure else home).absolute()
     program = stele_executable_command(is_relative=False)
-    if is_secure and (root / OPERATOR_CREDENTIALS_FILE).exists():
+    if is_secure and exists(root / OPERATOR_CREDENTIALS_FILE):
         # The node of `stele serve` has peers on other hosts.
         return RemoteCommandRewriter(program, quote_path(root), nodes)
     return LocalCommandRewriter(root, program)
@@ -75,7 +76,7 @@ def stele_executable_command(*, is_relative: bool = True) -> str:
     ``is_relative`` allows to be relative to the working directory.
     """
     program = Path(sys.executable).with_name("stele")
-    if not program.exists():
+    if not exists(program):
         return f"{shlex.quote(sys.executable)} -m cluster"
     on_path = shutil.which(program.name)
     if on_path is not None and program.samefile(on_path):

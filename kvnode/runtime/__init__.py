@@ -10,6 +10,7 @@ appending.py  appends lines to a file or a pipe, and never waits
 streams.py    standard output and standard error
 coredumps.py  keeps documents out of core dumps
 memory_files.py  keeps private keys out of temporary files
+paths.py      tests for files that do not hide errors
 work.py       runs a coroutine without a task
 waits.py      whether a client still waits for its take or delete
 recent.py     a cache of recently used entries

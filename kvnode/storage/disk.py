@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Final
 
 from kvnode.errors import CannotStart
+from kvnode.runtime.paths import exists
 
 #: The preallocated reserve file, which is deleted to free space when the disk is nearly full.
 BALLAST_FILE_NAME: Final = "ballast"
@@ -80,7 +81,7 @@ class DiskGuard:
         """
         try:
             self.free_bytes = self._measure_free_bytes()
-            has_ballast = self._ballast_path.exists()
+            has_ballast = exists(self._ballast_path)
             # The setting may have been raised since the file was allocated.
             is_complete = has_ballast and self._ballast_path.stat().st_size >= self._ballast_bytes
             spare_bytes = 0 if self.is_out_of_space else self.free_bytes - self._ballast_bytes
@@ -178,15 +179,6 @@ def lock_file_inode_and_birth_time(directory: Path) -> bytes:
         raise OSError(number, os.strerror(number), str(path))
     mask, inode, born_s, born_ns = _STATX_FIELDS.unpack_from(buffer.raw)
     return struct.pack(">QqI", inode, born_s, born_ns) if mask & _STATX_BTIME else b""
-
-
-def exists(path: Path) -> bool:
-    """Return whether a file exists. Raises OSError, which ``Path.exists`` hides in Python 3.14."""
-    try:
-        path.stat()
-    except FileNotFoundError, NotADirectoryError:
-        return False
-    return True
 
 
 def files_like(directory: Path, *patterns: str) -> list[Path]:

@@ -12,7 +12,8 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from kvnode.storage.disk import exists, sync_directory
+from kvnode.runtime.paths import exists
+from kvnode.storage.disk import sync_directory
 
 
 class DiskFullNote(NamedTuple):

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from kvnode.errors import CannotStart
-from kvnode.storage.disk import exists, sync_directory, write_synced
+from kvnode.runtime.paths import exists
+from kvnode.storage.disk import sync_directory, write_synced
 
 #: It is empty, so that it does not count as a place for content (``kvnode.storage.places``).
 _MARKER_NAME: Final = "RESTORING"

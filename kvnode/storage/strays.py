@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvnode.runtime.paths import exists
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.places import LEVELDB_NUMBERED_FILE
 from kvnode.storage.recovery.logcheck import parse_manifest
@@ -99,7 +100,7 @@ class StrayFinder:
             for number in listed.tables:
                 # LevelDB tries the suffix of its early versions only if the other file is missing.
                 name = f"{number:06}.ldb"
-                names.add(name if (self._directory / name).exists() else f"{number:06}.sst")
+                names.add(name if exists(self._directory / name) else f"{number:06}.sst")
             self._listing = _Listing(version, frozenset(names))
         return self._measure_unlisted()
 

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from kvnode.errors import CorruptBlock
+from kvnode.runtime.paths import exists
 from kvnode.storage.recovery.logcheck import Table, parse_manifest
 from kvnode.storage.recovery.powercut import current_manifest
 
@@ -53,4 +54,4 @@ def file_numbers(directory: Path, suffix: str) -> set[int]:
 def manifest_and_info_log_bytes(directory: Path) -> int:
     """Return the size of the two files that grow with every compaction. Raises OSError."""
     paths = current_manifest(directory), directory / "LOG"
-    return sum(path.stat().st_size for path in paths if path is not None and path.exists())
+    return sum(path.stat().st_size for path in paths if path is not None and exists(path))

@@ -244,6 +244,24 @@ def test_nodes_and_document_services_do_not_import_the_cli(imports):
     assert [(a, b) for a, b in imports if within(b, command) and not within(a, command)] == []
 
 
+def test_no_error_of_a_disk_counts_as_a_missing_file(modules):
+    """These methods of ``Path`` return False for every error. ``kvnode.runtime.paths`` raises."""
+    # These read the user's input or an optional part, and report an error when they open it.
+    exempt = ["cluster.loading", "cluster.commands.load", "cluster.commands.put", "kvnode.native"]
+    exempt += ["docservice.client"]
+    # ``os.DirEntry`` raises, and ``commands.exists`` is Redis's command.
+    others = ("os.path", "entry", "commands")
+    assert [
+        f"{module}:{node.lineno}"
+        for module, tree in modules.items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute)
+        and node.attr in ("exists", "is_file", "is_dir")
+        and ast.unparse(node.value) not in others
+        and not within(module, exempt)
+    ] == []
+
+
 def test_the_auditor_shares_no_code_with_the_engine(imports):
     auditor = ["cluster.audit"]
     used = {b.split(".")[0] for a, b in imports if within(a, auditor) and not within(b, auditor)}

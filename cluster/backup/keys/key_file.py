@@ -27,6 +27,7 @@ from cluster.errors import UsageError
 from kvnode.config.encodings import UnreadableFileError, open_text
 from kvnode.config.ownership import acting_as_owner, has_cluster_file
 from kvnode.config.secret import file_permission_problem
+from kvnode.runtime.paths import exists
 from kvnode.storage.disk import sync_directory
 
 #: Any comment that starts like this must name a recipient, so that a typo does not go unnoticed.
@@ -199,7 +200,7 @@ def _replace(target: Path, text: str) -> None:
     descriptor, draft = mkstemp(prefix=f"{target.name}.", dir=target.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            if os.geteuid() == 0 and target.exists():
+            if os.geteuid() == 0 and exists(target):
                 # Otherwise root would lock out the user who takes the scheduled backups.
                 os.fchown(descriptor, target.stat().st_uid, -1)
             file.write(text.encode())

@@ -31,11 +31,11 @@ from kvnode.config.secret import read_secret
 from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.native import leveldb
 from kvnode.runtime.coredumps import disable_core_dumps
+from kvnode.runtime.paths import exists
 from kvnode.security.trust import newest_authority_fingerprint
 from kvnode.state.registry import ClusterRegistry
 from kvnode.state.registry_kinds import BACKUP_COMMIT, FOLLOWED_BACKUP, FOLLOWED_TIME
 from kvnode.storage.database import can_open_read_only, is_corruption, open_database
-from kvnode.storage.disk import exists
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.replacement import (

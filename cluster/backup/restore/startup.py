@@ -26,6 +26,7 @@ from cluster.errors import UsageError
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity, read_secret
+from kvnode.runtime.paths import is_dir
 from kvnode.security.trust import newest_authority_fingerprint
 from kvnode.topology.ids import fingerprint_secret
 from kvnode.views.formatting import format_list
@@ -72,7 +73,7 @@ def require_new_target(storage: Storage) -> None:
             f"was started. {check} To create an empty cluster, use a new directory and no key."
         )
     if isinstance(storage, DirectoryStorage):
-        if not storage.path.parent.is_dir():
+        if not is_dir(storage.path.parent):
             raise UsageError(f"there is no directory {storage.path.parent} for the backup. {check}")
         storage.path.mkdir(mode=0o700, exist_ok=True)
     if any(not name.startswith(".") for name in storage.top_level_names()):

@@ -35,7 +35,8 @@ from cluster.backup.steps import Steps
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.spool import Spool, SpooledFile
 from kvnode.config.ownership import acting_as_owner, is_within_service
-from kvnode.storage.disk import SYSTEM_FILE_NAMES, replace_file, sync_directory
+from kvnode.runtime.paths import exists, is_dir, is_file
+from kvnode.storage.disk import SYSTEM_FILE_NAMES, files_like, replace_file, sync_directory
 
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
@@ -308,7 +309,7 @@ class DirectoryStorage(Storage):
     def create_file(self, name: str) -> IO[bytes]:
         path = self.path / name
         with acting_as_owner(path):
-            if not path.parent.exists():
+            if not exists(path.parent):
                 # The backup's directory may have existed before, and be open to all users.
                 path.parent.mkdir(mode=0o770)
                 self._give_to_owner(path.parent)
@@ -344,15 +345,15 @@ class DirectoryStorage(Storage):
         return {
             f"{layer.name}/{path.name}": path.stat().st_size
             for layer in self.path.iterdir()
-            if layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) and layer.is_dir()
+            if layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) and is_dir(layer)
             for path in layer.iterdir()
-            if path.is_file()
+            if is_file(path)
         }
 
     def remove_unused_layer_files(self, *, keep: Collection[str]) -> list[OSError]:
         kept_layers, errors = {name.partition("/")[0] for name in keep}, list[OSError]()
         for layer in list(self.path.iterdir()):
-            if not layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) or not layer.is_dir():
+            if not layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) or not is_dir(layer):
                 continue
             is_used = layer.name in kept_layers
             # Some shares add directories of their own, such as @eaDir.
@@ -380,7 +381,8 @@ class DirectoryStorage(Storage):
             problems=[
                 f"{path} was deleted while it was open, and may have erased content; end the "
                 "process that reads it"
-                for path in sorted(self.path.glob(f"*{LAYER_DIRECTORY_SUFFIX}/.*"))
+                for layer in files_like(self.path, f"*{LAYER_DIRECTORY_SUFFIX}")
+                for path in files_like(layer, ".*")
                 if path.name.startswith(_DELETED_OPEN_FILE_PREFIXES)
             ]
         )
@@ -420,7 +422,7 @@ def _try_to_remove(path: Path) -> OSError | None:
     """Delete a file or a directory durably. Returns why that has failed, if it has."""
     try:
         with acting_as_owner(path):
-            if path.is_dir() and not path.is_symlink():
+            if is_dir(path) and not path.is_symlink():
                 shutil.rmtree(path)
             else:
                 path.unlink(missing_ok=True)

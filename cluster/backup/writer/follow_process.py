@@ -19,6 +19,7 @@ from cluster.backup.writer.following import Follower, Update
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.terminal import print_stderr
 from kvnode.errors import ConfigError
+from kvnode.runtime.paths import is_file
 
 #: How long connections are kept. New ones use the current addresses and credentials.
 _RECONNECT_INTERVAL_S: Final = 60.0
@@ -106,7 +107,7 @@ class KeyFile:
 
 def _read_version(path: Path) -> tuple[int, int, int] | None:
     # A pipe cannot be read again, and a missing file must not turn encryption off.
-    if not path.is_file():
+    if not is_file(path):
         return None
     status = path.stat()
     return status.st_ino, status.st_size, status.st_mtime_ns

@@ -11,6 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from kvnode.runtime.paths import is_file
+
 from .errors import Blocked, Transient
 from .settings import Tables, to_toml
 
@@ -92,5 +94,5 @@ def _write(directory: Path, files: Mapping[str, str]) -> None:
 
 
 def _read(directory: Path) -> dict[str, str]:
-    files = (path for path in directory.iterdir() if path.is_file() and path.name != ".gitignore")
+    files = (path for path in directory.iterdir() if is_file(path) and path.name != ".gitignore")
     return {path.name: path.read_text(encoding="utf-8") for path in files}

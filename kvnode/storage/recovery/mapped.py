@@ -25,7 +25,8 @@ from pathlib import Path
 from typing import Final
 
 from kvnode.errors import DatabaseUnreadable
-from kvnode.storage.disk import exists, write_synced
+from kvnode.runtime.paths import exists
+from kvnode.storage.disk import write_synced
 from kvnode.storage.recovery.powercut import table_files_in_manifest
 
 #: The fault handler's output file. It is empty unless there was a fault.

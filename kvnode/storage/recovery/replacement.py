@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Final
 
 from kvnode.errors import CannotStart, Damage, DatabaseCorrupt
+from kvnode.runtime.paths import exists
 from kvnode.storage.database import check_key_readable, create_database, lock_database
 from kvnode.storage.disk import (
     BALLAST_FILE_NAME,
     SYSTEM_FILE_NAMES,
-    exists,
     sync_directory,
     write_synced,
 )

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from kvnode.errors import CannotStart
-from kvnode.storage.disk import exists, sync_directory
+from kvnode.runtime.paths import exists
+from kvnode.storage.disk import sync_directory
 from kvnode.storage.sealing.node_keys import NodeKeys, require_keys
 from kvnode.storage.sealing.pages import needed_key_ids, scan_pages
 

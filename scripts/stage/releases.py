@@ -64,6 +64,8 @@ def install_release(release: Release, directory: Path) -> Environment:
         run(["git", "archive", "--output", archive, release.commit], ROOT)
         run(["tar", "--extract", "--file", archive], tree)
         _install(tree, target)
+        # The first release imports the binding of LevelDB under its original name.
+        (target / "plyvel.py").write_text("from plyvel_next import *\n", encoding="utf-8")
     return _activate(target)
 
 

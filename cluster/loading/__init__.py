@@ -10,8 +10,9 @@
     subjects.py    reads a record's subjects         keys.py        hides the content from ids
     documents.py   parsed documents, and the reasons for rejecting input
     losses.py      counts what an export of older data lacks
+    originals.py   finds the id that an exported document has in its own cluster
     sending.py     stores the documents in a cluster, and verifies them
 
-Invariant: only ``files``, ``keys`` and ``sending`` do IO. The other modules turn bytes into
-documents or rejections.
+Invariant: only ``files``, ``keys``, ``originals`` and ``sending`` do IO. The other modules turn
+bytes into documents or rejections.
 """

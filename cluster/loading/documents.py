@@ -30,6 +30,8 @@ DOCUMENT_FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
 UNKNOWN_TENANT: Final = "?"
 #: The start of the keys that ``stele export`` generates.
 EXPORT_KEY_PREFIX: Final = "export-"
+#: Follows the document's id in the name of each file of a text export.
+EXPORT_TEXT_SUFFIX: Final = ".txt"
 #: The start of the keys that are derived from content, and what precedes their subjects' digest.
 DERIVED_KEY_PREFIX: Final = "load-"
 SUBJECTS_KEY_MARK: Final = "-subjects-"

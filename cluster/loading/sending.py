@@ -21,6 +21,8 @@ Rules
    it.
 8. A key whose document has expired is free, but a deleted key is not. A create requests that only
    after it has been rejected, because a create that may reuse a key needs an election.
+9. An exported document is not stored if the cluster has its original, or the original's tombstone
+   (``cluster.loading.originals``).
 """
 
 import asyncio
@@ -52,9 +54,11 @@ from cluster.loading.files import InputFile, key_digest, read_deduplicated_docum
 from cluster.loading.formats import InputOptions
 from cluster.loading.keys import fetch_key_hashes, is_plain_key, protect_key
 from cluster.loading.losses import ExportLosses
+from cluster.loading.originals import original_id_of
 from cluster.terminal import escape_control_characters
 from docservice.client import Options
 from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
+from kvnode.topology.ids import format_document_id, xor_id_with_tenant_mask
 
 #: The number of concurrent requests. More would only queue in the nodes.
 _CONCURRENT_REQUESTS: Final = 4
@@ -70,6 +74,8 @@ _SORTED_DOCUMENTS_MAX: Final = 50_000
 _SORTED_TARGET_BYTES: Final = 32 * 1024 * 1024
 _RETRY_DELAY_S: Final = 0.5
 _ID_CHARS: Final = 36
+#: Takes the place of a protected key for an original, which lacks the key of the input.
+_NO_KEY: Final = "-"
 #: How far this machine's clock may be behind those of the nodes.
 _CLOCK_SKEW_TOLERANCE_S: Final = 60.0
 
@@ -97,6 +103,10 @@ _NAMED_FILE_REJECTION_MESSAGES: Final = {
 _OTHER_SUBJECTS_MESSAGE: Final = (
     "the cluster has this content under the same key, but perhaps without these subjects; use "
     "another key, or pass --ignore subjects to accept that document"
+)
+_CHANGED_ORIGINAL_MESSAGE: Final = (
+    "the cluster has the exported document as {id}, but {difference}; to store this one too, load "
+    "it as JSON or CSV with a new idempotency_key"
 )
 #: The messages, by problem code, for a document that was stored but cannot be read back.
 _READ_BACK_ERROR_MESSAGES: Final = {
@@ -153,6 +163,8 @@ class InputFileScanner:
     count_by_tenant: Counter[str] = field(default_factory=Counter)
     #: The number of documents with subjects, by their tenant and the key id of their hashes.
     count_with_subjects: Counter[tuple[str, str]] = field(default_factory=Counter)
+    #: The tenants that are named by documents with the id of an original.
+    tenants_with_originals: set[str] = field(default_factory=set)
     losses: ExportLosses = field(default_factory=ExportLosses)
 
     def read_and_count_documents(self) -> Iterator[Document]:
@@ -167,6 +179,8 @@ class InputFileScanner:
                     self.count_by_tenant[_tenant_of(item)] += 1
                     if item.all_subjects:
                         self.count_with_subjects[_tenant_of(item), item.subject_key_id] += 1
+                    if original_id_of(item):
+                        self.tenants_with_originals.add(_tenant_of(item))
                     self.losses.count(item)
                     yield item
                 case DuplicateDocument():
@@ -230,6 +244,8 @@ class Loader:
     subjects_lost_count: int = 0
     #: By tenant, the id of the key with which the cluster hashes subjects.
     subject_key_ids: dict[str, str] = field(default_factory=dict)
+    #: By the tenant that documents name, the mask of the ids of the tenant that gets them.
+    id_masks: dict[str, int] = field(default_factory=dict)
     #: By the digest of its key in the input, a stored document's id followed by any protected key.
     _id_by_key_digest: dict[bytes, str] = field(default_factory=dict)
 
@@ -310,7 +326,7 @@ class Loader:
         return document.subject_key_id not in ("", self.subject_key_ids.get(_tenant_of(document)))
 
     async def _store_batch(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
-        batch = await self._choose_keys(client, batch)
+        batch = await self._choose_keys(client, await self._without_originals(client, batch))
         results = await self._create(client, batch)
         stored: dict[str, tuple[Document, stele.CreatedDocument]] = {}
         conflicts: list[tuple[Document, stele.SteleError]] = []
@@ -330,15 +346,66 @@ class Loader:
             self._verify_read_back(*stored[document_id], found)
         await self._resolve_conflicts(client, conflicts)
 
+    async def _without_originals(
+        self, client: stele.AsyncClient, batch: Sequence[Document]
+    ) -> Sequence[Document]:
+        """Count the documents whose originals the cluster knows, and return the others (rule 9)."""
+        ids = [*map(self._id_to_read_original, batch)]
+        wanted = [*filter(None, ids)]
+        if not wanted:
+            return batch
+        results = await client.get_many(wanted, concurrency=1, how=self.consistency)
+        found, remaining = self._live_or_deleted(wanted, results), []
+        # An earlier load may have stored a copy, which stays valid after the original's delete.
+        deleted = [
+            document
+            for document, original_id in zip(batch, ids, strict=True)
+            if isinstance(found.get(original_id), stele.SteleError)
+        ]
+        copies = await self._find_by_key(client, [item.idempotency_key for item in deleted])
+        for document, original_id in zip(batch, ids, strict=True):
+            original = found.get(original_id)
+            if original is None or _first_live(copies, [document.idempotency_key]):
+                remaining.append(document)
+            elif isinstance(original, stele.SteleError):
+                self._count_rejection(document, original)
+            elif document.is_named_file:
+                # The user wants the file under its name, which the original does not have.
+                remaining.append(document)
+            elif difference := _difference_from_original(document, original):
+                reason = _CHANGED_ORIGINAL_MESSAGE.format(id=original.id, difference=difference)
+                self.rejections.add(RejectedInput(document.position, reason))
+            else:
+                self._count_as_already_stored(document, original.id + _NO_KEY)
+        return remaining
+
+    def _id_to_read_original(self, document: Document) -> str:
+        """Return the id under which the document's tenant would find the original, or ""."""
+        if (stored_id := original_id_of(document)) is None:
+            return ""
+        mask = self.id_masks.get(_tenant_of(document), 0)
+        return format_document_id(xor_id_with_tenant_mask(stored_id, mask))
+
+    def _count_as_already_stored(self, document: Document, id_and_key: str) -> None:
+        self._id_by_key_digest[_key_digest_of(document)] = id_and_key
+        self.already_stored_count += 1
+        self.verified_count += 1
+
     async def _find_by_key(self, client: stele.AsyncClient, keys: Sequence[str]) -> _FoundByKey:
         """Return each key's live document, or its error if it was deleted. Raises LoadError."""
         results = (
             await client.get_many(keys=keys, concurrency=1, how=self.consistency) if keys else []
         )
+        return self._live_or_deleted(keys, results)
+
+    def _live_or_deleted(
+        self, names: Sequence[str], results: Sequence[stele.Document | stele.SteleError]
+    ) -> _FoundByKey:
+        """Return the results of reads by their key or id, except "not found". Raises LoadError."""
         found = {}
-        for key, result in zip(keys, results, strict=True):
+        for name, result in zip(names, results, strict=True):
             if isinstance(result, stele.Document) or _api_error_code(result) == "deleted":
-                found[key] = result
+                found[name] = result
             elif _api_error_code(result) != "not-found":
                 raise self._to_load_error(result)
         return found
@@ -410,11 +477,7 @@ class Loader:
             elif document.all_subjects:
                 self.rejections.add(RejectedInput(document.position, _OTHER_SUBJECTS_MESSAGE))
             else:
-                self._id_by_key_digest[_key_digest_of(document)] = (
-                    stored.id + document.protected_key
-                )
-                self.already_stored_count += 1
-                self.verified_count += 1
+                self._count_as_already_stored(document, stored.id + document.protected_key)
 
     async def _read_back(
         self, client: stele.AsyncClient, ids: list[str]
@@ -484,10 +547,11 @@ class Loader:
         stored = self._id_by_key_digest.get(key_digest(idempotency_key, tenant))
         return stored and stored[:_ID_CHARS]
 
-    def stored_key_for(self, idempotency_key: str, tenant: str | None) -> str:
-        """Return the key that the cluster has for a key of the input."""
+    def stored_key_for(self, idempotency_key: str, tenant: str | None) -> str | None:
+        """Return the key that the cluster has for a key of the input, or None for an original."""
         stored = self._id_by_key_digest.get(key_digest(idempotency_key, tenant), "")
-        return stored[_ID_CHARS:] or idempotency_key
+        key = stored[_ID_CHARS:]
+        return None if key == _NO_KEY else key or idempotency_key
 
     def _to_load_error(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
@@ -536,6 +600,19 @@ def _is_stored_as(document: Document, stored: stele.Document) -> bool:
         document.has_guessed_media_type and differing == ["media_type"]
     )
     return has_same_expiry and has_same_attributes and stored.data == document.content_as_bytes
+
+
+def _difference_from_original(document: Document, original: stele.Document) -> str:
+    """Return how the input has been changed since the export of a live document, or ""."""
+    if original.data != document.content_as_bytes:
+        return "with other content"
+    if document.subjects:
+        # Only the hashes are from the export, and a read returns no subjects to compare.
+        return "perhaps without these subjects"
+    # Text files and the exports of release 0.2 have no tenant, and no exact expiry time either.
+    if document.tenant is not None and not _is_stored_as(document, original):
+        return "with other attributes or another expiry time"
+    return ""
 
 
 def _batches(

@@ -32,6 +32,7 @@ from cluster.encodings import format_value
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
     EXPORT_KEY_PREFIX,
+    EXPORT_TEXT_SUFFIX,
     Document,
     FilePosition,
     RejectedInput,
@@ -259,7 +260,7 @@ def _write_text_file(directory: Path, origin: Origin, line: BackupLine) -> bool:
         return False
     if decode_attributes(line.attributes).client_attributes != NO_ATTRIBUTES:
         return False
-    with _create_private_file(directory / f"{line.id}.txt") as file:
+    with _create_private_file(directory / f"{line.id}{EXPORT_TEXT_SUFFIX}") as file:
         file.write(content)
     return True
 

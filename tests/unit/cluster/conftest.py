@@ -44,6 +44,7 @@ def target(capsys, monkeypatch):
     with ExitStack() as servers:
         cluster = Target(capsys, servers)
         monkeypatch.setattr(load_command, "find_usable_nodes", cluster.find_usable_nodes)
+        monkeypatch.setattr(load_command, "fetch_id_mask", lambda *_: 0)
         monkeypatch.setattr(sending, "create_clients", cluster.create_clients)
         yield cluster
 

@@ -101,7 +101,7 @@ def export(
         typer.Option(
             "--excel",
             help="Write CSV for a spreadsheet: with a byte-order mark, and an apostrophe before "
-            "each cell that could become a formula, a number or a date.",
+            "each cell that could become a number or a date. Formulas always get one.",
         ),
     ] = False,
     since: SinceOption = None,

@@ -179,8 +179,8 @@ def open_export(
         target: A new file, a new directory for the text format, or "-" for standard output.
         with_ids: Whether to write complete backup records, including ids. Otherwise the input
             format of ``stele load`` is written.
-        for_excel: Whether CSV has protected cells (``cluster.loading.excel``), and a byte-order
-            mark, without which Excel assumes a legacy encoding.
+        for_excel: Whether CSV also protects numbers and dates (``cluster.loading.excel``), and has
+            a byte-order mark, without which Excel assumes a legacy encoding.
     """
     if str(target) == "-":
         if isinstance(sys.stdout, TextIOWrapper):
@@ -245,7 +245,7 @@ def _create_stream_writer(
         for name in _CSV_JSON_COLUMNS:
             if name in fields:
                 fields[name] = msgspec.json.encode(fields[name]).decode()
-        fields = protect_row(fields) if for_excel else fields
+        fields = protect_row(fields, only_formulas=not for_excel)
         rows.writerow([fields.get(name, "") for name in _CSV_COLUMNS])
         return True
 

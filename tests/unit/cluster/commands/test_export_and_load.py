@@ -58,7 +58,7 @@ def test_files_hold_any_key_or_leave_the_document_out(
 
 
 @settings(max_examples=100, deadline=None)
-@given(content=st.text("a ,\"'\r\n\t\\", max_size=8).filter(str.strip), for_excel=st.booleans())
+@given(content=st.text("a= ,\"'\r\n\t\\", max_size=8).filter(str.strip), for_excel=st.booleans())
 @example(content=' "Yow!"\n  -- Zippy', for_excel=False)
 def test_csv_holds_any_text(tmp_path_factory, content, for_excel):
     path = tmp_path_factory.getbasetemp() / "any-text.csv"
@@ -346,6 +346,26 @@ def test_only_the_owner_can_read_exports_and_lists_of_ids(export, target, tmp_pa
         os.umask(umask)
     paths = [*files, tmp_path / "ids", *texts.iterdir(), texts]
     assert [path.stat().st_mode & 0o777 for path in paths] == [0o600] * 4 + [0o700]
+
+
+@pytest.mark.parametrize("formula", ["=6*7", "+1", "-A1", "@A1", "\t1", " =1", "\uff1d1"])
+def test_csv_export_escapes_formulas_and_nothing_else(export, target, formula):
+    by_key = {"'a": formula, formula: "'b", "'c": "007"}
+    file, *_ = export(*(line(text, key) for key, text in by_key.items()), name="a.csv")
+    _, *rows = csv.reader(file.read_text().splitlines())
+    expected = {(f"'{formula}", "''a"), ("''b", f"'{formula}"), ("007", "'c")}
+    assert {tuple(row[:2]) for row in rows} == expected
+    target.load(file)
+    assert {key: target.content(key) for key in by_key} == by_key
+
+
+def test_export_without_escaped_formulas_loads_unchanged(target, tmp_path):
+    (file := tmp_path / "old.csv").write_text(
+        '"content","idempotency_key","ttl_seconds","tenant","encoding"\n'
+        '"\'=1","\'a","","",""\n"=1","+b","","",""\n'
+    )
+    target.load(file)
+    assert [*map(target.content, ["'a", "+b"])] == ["'=1", "=1"]
 
 
 def test_excel_cells_stay_text_and_load_unchanged(export, target):

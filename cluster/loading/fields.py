@@ -103,6 +103,8 @@ class Record(NamedTuple):
     is_unescaped: bool = False
     #: Whether bytes that are not UTF-8 were written as escape sequences, and so are intended.
     is_binary: bool = False
+    #: Whether the row's key is as ``stele export`` wrote it, so that no tool has reformatted it.
+    has_exported_key: bool = False
 
 
 class _InvalidRecordError(Exception):
@@ -298,6 +300,11 @@ class RecordReader:
             del fields[name]
         content = _require_string(content_field, record.fields[content_field])
         key_field, key = _pop_key(fields)
+        if self._is_table and not record.has_exported_key and is_reformatted_number(key):
+            raise _InvalidRecordError(
+                f"{key_field} is {format_value(key)}, which may be a reformatted number; export "
+                "the column as text, or use JSON if the key is exact"
+            )
         ttl_field, ttl = _pop_ttl(fields)
         tenant = self._pop_tenant(fields, record, content_field)
         expires_at_ms = _pop_number(fields, "expires_at_ms", EXPIRES_AT_MS_MAX)

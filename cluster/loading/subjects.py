@@ -17,8 +17,9 @@ from kvnode.model.subjects import SUBJECT_BYTES_MAX, SUBJECT_HASH_BYTES, SUBJECT
 
 SUBJECT_FIELDS: Final = ("subjects", "subject_hashes", "subject_key_id")
 _POSSIBLE_LIST_PATTERN: Final = re.compile(r"^[\[{(]|[,;|\n\t]")
-#: How pandas writes an integer in a column with gaps (42.0), and Excel a long one (1.2E+15).
-_REFORMATTED_NUMBER_PATTERN: Final = re.compile(r"-?\d+(?:\.0+|(?:\.\d+)?[eE]\+\d+)")
+#: How pandas writes an integer in a column with gaps (42.0), and Excel a long one (1.2E+15, or
+#: 1,2E+15 in some languages).
+_REFORMATTED_NUMBER_PATTERN: Final = re.compile(r"-?\d+(?:\.0+|(?:[.,]\d+)?[eE]\+\d+)")
 #: A list with a comma between its items. NumPy writes none, and Python would join the strings.
 _PYTHON_LIST_PATTERN: Final = re.compile(
     r"""\[\s*(?:(?:u?'(?:[^'\\]|\\.)*+'|u?"(?:[^"\\]|\\.)*+"|-?\d+)\s*(?:,\s*|(?=\])))*+\]\s*"""

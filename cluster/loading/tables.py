@@ -30,6 +30,7 @@ import msgspec
 from cluster.encodings import INPUT_RECORD_BYTES_MAX, NumberedLine, format_value
 from cluster.loading import escapes, excel
 from cluster.loading.documents import (
+    DOCUMENT_FIELDS,
     SIZE_LIMIT_SETTING,
     FilePosition,
     ParsedItem,
@@ -219,8 +220,21 @@ def read_table(
             excel.unprotect_row(fields),
             not is_escaped,
             is_escaped and row.source.isascii(),
+            _has_exported_key(row, header),
         )
         yield from reader.read(record, header.content_column)
+
+
+def _has_exported_key(row: _Row, header: Header) -> bool:
+    """Return whether a row has the columns of an export, and a key that was written as text.
+
+    An export quotes every cell, whereas a spreadsheet saves a number without quotes. A protected
+    cell (``excel``) stays text in any case.
+    """
+    if header.column_names[: len(DOCUMENT_FIELDS)] != DOCUMENT_FIELDS or len(row.cells) < 2:
+        return False
+    key = row.cells[1] or ""
+    return key.startswith("'") or f'","{key}","'.encode(errors="surrogateescape") in row.source
 
 
 def check_first_rows_unambiguous(head: bytes, header: Header) -> None:

@@ -368,6 +368,25 @@ def test_export_without_escaped_formulas_loads_unchanged(target, tmp_path):
     assert [*map(target.content, ["'a", "+b"])] == ["'=1", "=1"]
 
 
+@pytest.mark.parametrize("key", ["7.34003E+18", "7,34003E+18", "1e+16", "42.0"])
+@pytest.mark.parametrize("header", ["content;key;ttl", "content;idempotency_key;ttl_seconds"])
+def test_key_that_a_spreadsheet_may_have_rounded_is_rejected(target, tmp_path, header, key):
+    (file := tmp_path / "a.csv").write_text(f"{header}\nx;{key};\nx;12e34;\nx;1.5;\n")
+    loaded = target.load(file, exit_code=1)
+    [rejection] = loaded["refused"]["first"]
+    assert "reformatted number" in rejection["reason"]
+    assert (loaded["created"], target.get(key)) == (2, None)
+    target.load(write_lines(tmp_path / "a.jsonl", {"content": "x", "key": key}))
+    assert target.content(key) == "x"
+
+
+@pytest.mark.parametrize("options", [(), ("--excel",)])
+def test_exported_key_may_look_like_a_rounded_number(export, target, options):
+    keys = ["7.34003E+18", "1.0", "-1.0"]
+    target.load(export(*(line(key, key) for key in keys), name="a.csv", options=options)[0])
+    assert [*map(target.content, keys)] == keys
+
+
 def test_excel_cells_stay_text_and_load_unchanged(export, target):
     texts = ["=1+1", "+1", "-A1", "@A1", "\t=1", " =1", "007", "1/2", "SEPT2", "true", "'a"]
     lines = [line(text, text) for text in [*texts, "plain"]]

@@ -2,13 +2,14 @@
 
 Rules
 -----
-1. A time without a zone is in UTC, so that a command means the same on every host.
-2. A spelling with two plausible meanings is rejected, and the error shows how to write each. If
-   scripts may rely on one of the meanings, that one is used, and the time has a *caveat*.
+1. A time without a zone is in UTC, so that a command means the same on every host. If it
+   counts from today, and this host has another date than UTC, the time has a *caveat*.
+2. A spelling with two plausible meanings is rejected, and the error shows how to write each.
 3. A duration without a sign counts back from now, unless the option expects a future time.
 """
 
 import re
+import shlex
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
@@ -84,7 +85,7 @@ class Time:
     is_relative: bool = False
     #: Whether it is in UTC only because it names no zone (rule 1).
     lacks_zone: bool = False
-    #: A warning that it may have been meant differently (rule 2).
+    #: A warning that it may have been meant differently (rule 1).
     caveat: str = ""
 
 
@@ -201,15 +202,18 @@ def _parse_calendar(typed: str, text: str, now_ms: int) -> Time:
     if separator.isdigit() or not (day or clock) or (separator and not (rest or separator in "Zz")):
         raise _not_a_time(typed)
     if day and clock and _may_be_offset(separator + rest):
-        remedy = f"Write {day[0]}T{rest} or {day[0]}T00:00{separator}{rest}"
-        if separator == "+":
-            raise _ambiguous(typed, f"+{rest} may be a time or a zone", remedy)
-        caveat = f"-{rest} in {typed} is read as a time, not as a zone. {remedy}."
+        # A time of day needs two digits for its hour, unless a colon follows.
+        hour = rest.zfill(2)
+        remedy = f"Write {day[0]}T{hour} or {day[0]}T00:00{separator}{rest}"
+        raise _ambiguous(typed, f"{separator}{rest} may be a time or a zone", remedy)
     zone_text = rest[clock.end() :].strip() if clock else (separator + rest).strip()
     time_of_day = _parse_clock(typed, clock) if clock else time()
     zone = _parse_zone(typed, zone_text)
-    if clock and not clock["minute"] and re.fullmatch(r"-\d\d", zone_text):
-        caveat = f"{zone_text} in {typed} is read as a zone. Write minutes after a colon."
+    if clock and not (clock["minute"] or clock["half"]) and re.fullmatch(r"-\d\d", zone_text):
+        hour = text.removesuffix(zone_text).rstrip()
+        with_minutes, with_zone = f"{hour}:{zone_text[1:]}", f"{hour}:00{zone_text}:00"
+        remedy = f"Write {shlex.quote(with_minutes)} or {shlex.quote(with_zone)}"
+        raise _ambiguous(typed, f"{zone_text} may be the minutes or a zone", remedy)
     now = as_datetime(now_ms)
     days_from_today = _DAYS_FROM_TODAY.get(day[0].lower()) if day else 0
     if days_from_today is None:

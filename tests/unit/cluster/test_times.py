@@ -1,6 +1,7 @@
 """Each spelling of a time gives the intended moment in every zone, or an error with a remedy."""
 
 import re
+import shlex
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
 
@@ -72,6 +73,9 @@ REJECTED = {
     "2027-01-04 14:30.15": "by colons",
     "2027-01-04 14:30+05.30": "not a time",
     "2027-01-04+02:00": "Write 2027-01-04T02:00 or 2027-01-04T00:00+02:00",
+    "2027-01-04-05:00": "Write 2027-01-04T05:00 or 2027-01-04T00:00-05:00",
+    "2027-01-04T14-05": "Write 2027-01-04T14:05 or 2027-01-04T14:00-05:00",
+    "yesterday 14-05": "Write 'yesterday 14:05' or 'yesterday 14:00-05:00'",
     "2027-01-04 14:20-14:30": "no zone has",
     "2027-01-04 14:30 IST": "abbreviations",
     "14:30 Europe/Nowhere": "does not know the zone",
@@ -106,6 +110,16 @@ def test_each_spelling_gives_the_intended_time_or_a_clear_error(zone):
                 parse_time(text, NOW_MS)
 
 
+@pytest.mark.parametrize(
+    "text", ["2027-01-04-05:00", "2027-01-04-5", "2027-01-04T14-05", "4 Jan 2027 14-05"]
+)
+def test_both_spellings_that_an_error_suggests_are_accepted(text):
+    with pytest.raises(InvalidTime, match="ambiguous") as error:
+        parse_time(text, NOW_MS)
+    first, _, second = shlex.split(str(error.value).partition("Write ")[2].removesuffix("."))
+    assert [parse_time(fix, NOW_MS).lacks_zone for fix in (first, second)] == [True, False]
+
+
 @pytest.mark.parametrize(("text", "hours"), [("1h", 1), ("+1h", 1), ("-1h", -1), ("1h ago", -1)])
 def test_duration_counts_forward_if_the_option_expects_the_future(text, hours):
     assert parse_time(text, NOW_MS, is_future=True).at_ms == NOW_MS + hours * 3_600_000
@@ -122,11 +136,9 @@ def test_local_time_during_a_change_of_the_clocks_is_rejected(text, word):
     [
         ("today", "2027-01-05T00:00", "2027-01-04 on this host"),
         ("today local", "2027-01-04T08:00", None),
-        ("2027-01-04-05:00", "2027-01-04T05:00", "not as a zone"),
-        ("2027-01-04T14-05", "2027-01-04T19:00", "is read as a zone"),
     ],
 )
-def test_time_with_another_plausible_meaning_has_a_caveat(text, utc, caveat):
+def test_today_has_a_caveat_if_the_host_has_another_date(text, utc, caveat):
     with in_zone(LOS_ANGELES):
         found = parse_time(text, ms("2027-01-05T02:00"))
     assert found.at_ms == ms(utc)

@@ -29,7 +29,6 @@ from cluster.commands.options import (
     TenantOption,
 )
 from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
-from cluster.terminal import print_stderr
 from docservice.client import Options, Retrying
 from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
@@ -180,12 +179,12 @@ def parse_consistency(consistency: str | None, *, sloppy: bool | None = None) ->
 
 
 def check_level_of_majority(level: str | None, action: str) -> None:
-    """Warn if ``--consistency`` asks for another level than the majority that an action needs."""
+    """Raise UsageError unless ``--consistency`` is the majority that an action needs."""
     if level not in (None, "quorum", "local_quorum", "each_quorum"):
         reason = f"{action} always needs a majority of the replicas"
-        warn_of_unused_option(f"--consistency {level}", reason)
+        raise unused_option_error(f"--consistency {level}", reason)
 
 
-def warn_of_unused_option(option: str, reason: str) -> None:
-    """Report an option that has no effect. Scripts may pass it, so it is not an error."""
-    print_stderr(f"stele: {option} has no effect, because {reason}. Omit it.")
+def unused_option_error(option: str, reason: str) -> UsageError:
+    """Return the error for an option that the command would have to ignore."""
+    return UsageError(f"{option} would have no effect, because {reason}. Omit it.")

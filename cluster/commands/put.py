@@ -13,7 +13,7 @@ import typer
 
 import docservice.client as stele
 from cluster.admin.cluster import Cluster
-from cluster.commands.access import DocumentInvocation, explain_client_errors, warn_of_unused_option
+from cluster.commands.access import DocumentInvocation, explain_client_errors
 from cluster.commands.documents import describe_acks, parse_acks
 from cluster.commands.options import EncodingOption, path
 from cluster.commands.selection import decode_as_utf_8, decode_key_as_utf_8
@@ -134,7 +134,7 @@ def put(
     if is_put and not key:
         raise UsageError(f"{'--reuse' if reuse else '--create-only'} needs a key. Add --key KEY.")
     if key == "":
-        warn_of_unused_option("--key", "it is empty, so the document gets a random key")
+        raise UsageError("--key is empty. Pass a key, or omit --key to get a random one.")
     key = key or secrets.token_hex(_RANDOM_KEY_BYTES)
     if binary and encoding:
         raise UsageError(

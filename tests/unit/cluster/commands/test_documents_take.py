@@ -79,11 +79,13 @@ def test_lost_output_is_reported_as_a_lost_document(tmp_path, fault, output):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("level", "message"),
-    [("quorum", ""), ("one", "has no effect"), ("all", "has no effect")],
-)
-def test_level_other_than_a_majority_is_reported(tmp_path, level, message):
+def test_take_accepts_a_majority(tmp_path):
+    assert take(tmp_path, "-c", "quorum") == (0, "request sent\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", ["one", "all"])
+def test_level_other_than_a_majority_is_rejected_before_the_take(tmp_path, level):
     exit_code, printed = take(tmp_path, "-c", level)
-    assert (exit_code, "request sent" in printed) == (0, True)
-    assert message in printed if message else printed == "request sent\n"
+    assert (exit_code, "request sent" in printed) == (2, False)
+    assert f"--consistency {level} would have no effect" in printed

@@ -401,22 +401,30 @@ def test_excel_cells_stay_text_and_load_unchanged(export, target):
     ("options", "code", "message"),
     [
         ("--with-ids --format jsonl --consistency quorum --max-bytes 4", 0, ""),
-        ("--with-ids --consistency one", 0, "--consistency one has no effect"),
-        ("--with-ids --consistency all", 0, "--consistency all has no effect"),
-        ("--with-ids --consistency most", 0, "--consistency most has no effect"),
+        ("--with-ids --consistency one", 2, "--consistency one would have no effect"),
+        ("--with-ids --consistency all", 2, "--consistency all would have no effect"),
+        ("--with-ids --consistency most", 2, "--consistency most would have no effect"),
         ("--with-ids --max-bytes 3", 2, "has 4 bytes"),
         *(
-            (f"--with-ids {name} {value}", 0, f"{name} has no effect")
+            (f"--with-ids {name} {value}", 2, f"{name} would have no effect")
             for name, value in map(
                 str.split, ["--format csv", "--encoding cp1252", "--column a", "--separator ;"]
             )
         ),
-        ("--format lines --column a", 0, "--column has no effect"),
-        ("--format text --separator ;", 0, "--separator has no effect"),
+        ("--format lines --column a", 2, "--column would have no effect"),
+        ("--format text --separator ;", 2, "--separator would have no effect"),
     ],
 )
-def test_option_without_an_effect_is_reported(capsys, export, tmp_path, options, code, message):
+def test_option_without_an_effect_is_rejected(capsys, export, tmp_path, options, code, message):
     file, *_ = export(line("text"), options=["--with-ids"])
     arguments = str(file), "--dry-run", "--cluster", str(tmp_path), *options.split()
     _, printed = stele(capsys, "load", *arguments, exit_code=code)
     assert message in " ".join(printed.split()) if message else "no effect" not in printed
+
+
+def test_put_rejects_an_empty_key(capsys, tmp_path):
+    (file := tmp_path / "text").write_text("text")
+    _, printed = stele(
+        capsys, "put", str(file), "--key", "", "--cluster", str(tmp_path), exit_code=2
+    )
+    assert "--key is empty" in printed

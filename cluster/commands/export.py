@@ -35,6 +35,7 @@ from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT
 from cluster.terminal import create_console, print_stderr
 from cluster.times import Time
 from kvnode.model.subjects import SUBJECT_BYTES_MAX
+from kvnode.runtime.paths import exists
 from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_count
 
@@ -189,7 +190,7 @@ def _check_output(
         )
     if excel and export_format is not ExportFormat.CSV:
         raise UsageError(f"--excel applies only to CSV, not to {export_format}. Add --format csv.")
-    if target != STDIN_OR_STDOUT_PATH and target.exists():
+    if target != STDIN_OR_STDOUT_PATH and exists(target):
         raise UsageError(f"{target} already exists. Choose a new name.")
     if target == STDIN_OR_STDOUT_PATH and export_format is ExportFormat.TEXT:
         raise UsageError(

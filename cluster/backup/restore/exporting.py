@@ -45,6 +45,7 @@ from docservice.client.arguments import TTL_SECONDS_MAX
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.model.attributes import NO_ATTRIBUTES, decode_attributes
 from kvnode.model.subjects import subject_key_id
+from kvnode.runtime.paths import is_dir
 from kvnode.services.backup.lines import has_subjects
 from kvnode.topology.ids import is_derived_from_key, is_secret_id, parse_document_id
 from kvnode.views.backup import BackupLine
@@ -203,7 +204,7 @@ def open_export(
                 )
         draft.rename(target)
     finally:
-        if draft.is_dir():
+        if is_dir(draft):
             shutil.rmtree(draft)
         draft.unlink(missing_ok=True)
 

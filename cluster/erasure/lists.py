@@ -24,7 +24,7 @@ from typing import Final, Literal, NamedTuple
 
 from cluster.encodings import count_line_breaks, format_value
 from cluster.errors import UsageError
-from cluster.loading import formats, jsonfiles, tables
+from cluster.loading import excel, formats, jsonfiles, tables
 from cluster.loading.documents import FilePosition, RejectedInput
 from cluster.loading.fields import Record, is_absent, meaning_suggested_by_name
 from cluster.loading.files import WHOLE_TEXT_BYTES_MAX, InputFile, read_text_blocks
@@ -260,7 +260,8 @@ def _split_table(
                 yield RejectedInput(position, reason)
             else:
                 padded = (*cells, *[""] * len(names))
-                yield Record(position, dict(zip(names, padded, strict=False)), is_unescaped=True)
+                fields = excel.unprotect_row(dict(zip(names, padded, strict=False)))
+                yield Record(position, fields, is_unescaped=True)
             position = FilePosition(name, header_number + rows.line_num + 1)
     except csv.Error:
         raise UnreadableFileError(

@@ -202,3 +202,8 @@ def test_endless_entry_is_rejected(read, monkeypatch, name, start, repeated, mes
     monkeypatch.setattr(lists, "read_text_blocks", read_blocks)
     with pytest.raises(UsageError, match=message):
         read("key", "", name)
+
+
+def test_key_of_a_csv_export_loses_the_apostrophe_that_protects_a_formula(read):
+    table = "key,content,encoding\n'+4912,a,excel\n'quoted,b,utf-8\n"
+    assert read("key", table, "all.csv") == ["+4912", "'quoted"]

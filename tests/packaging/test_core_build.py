@@ -239,6 +239,7 @@ def test_missing_native_core_is_reported_with_its_reason(file, content, reason, 
     native.mkdir(parents=True)
     (native.parent / "__init__.py").touch()
     shutil.copy(NATIVE / "__init__.py", native)
+    shutil.copy(NATIVE.parent / "errors.py", native.parent)
     (native / file).write_text(content)
     # An editable installation would find the checkout's core.
     program = (

@@ -52,8 +52,8 @@ _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FOR
 _ERROR_TEXT_CHARS_MAX: Final = 200
 #: The errors of a connection that the other side has closed.
 _DISCONNECT_ERRORS: Final = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
-#: A command's first request to a node has one of these routes (rule 7).
-_ROUTES_WITH_RELEASE: Final = (routes.VERSION, routes.CLUSTER, routes.STATUS, routes.SNAPSHOT)
+#: A command that changes anything first requests one of these routes (rule 7).
+_ROUTES_WITH_RELEASE: Final = (routes.VERSION, routes.CLUSTER, routes.STATUS)
 
 
 #: The attribute of a node's settings that holds its ``_TLSContexts``. It is never serialised.

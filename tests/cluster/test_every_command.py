@@ -10,7 +10,6 @@ from contextlib import closing
 
 import pytest
 import typer
-from msgspec.structs import replace
 
 from cluster.__main__ import build_app
 from cluster.admin import api
@@ -195,16 +194,13 @@ def test_no_success_is_reported_while_no_node_runs(hosts, command):
         assert "replication factor" not in output
 
 
-@pytest.mark.parametrize("is_old_release", [False, True])
-def test_a_later_member_that_is_down_is_reported(hosts, monkeypatch, is_old_release):
+def test_a_later_member_that_is_down_is_reported(hosts, monkeypatch):
     send = api.send
 
     def without_a2(node, request, *_, **options):
         assert request.route is not routes.RESTART
         if node.id == "a2":
             raise api.NoResponse("Connection refused") from ConnectionRefusedError()
-        if is_old_release and request.route is routes.CLUSTER:
-            request = replace(request, target="/admin/unknown")
         return send(node, request, 60, **options)
 
     monkeypatch.setattr(api, "send", without_a2)

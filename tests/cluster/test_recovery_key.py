@@ -66,12 +66,10 @@ def test_backup_and_recovery_key_restore_tenants_and_receipts_but_no_token(hosts
     assert ("the backup is encrypted" in out, err) == (True, "")
 
 
-@pytest.mark.parametrize("number", [7, NEWEST_FORMAT])
-def test_emptied_cluster_records_no_backup_and_gets_its_format_back(hosts, number):
+def test_emptied_cluster_with_an_old_file_records_no_backup_and_has_the_newest_format(hosts):
     for file in hosts.prod.glob("*.stele"):
         file.write_text(re.sub(r"(?m)^(initial_format = )\d+", r"\g<1>6", file.read_text()))
     start(hosts)
-    Cluster(hosts.var).send_to_any(routes.RAISE_FORMAT(body=number))
     run(hosts, "put --key ann")
     assert run(hosts, "backup backup --plaintext")[1] == ""
     hosts.lose("a1")
@@ -79,7 +77,7 @@ def test_emptied_cluster_records_no_backup_and_gets_its_format_back(hosts, numbe
     assert "the cluster lacks 1 document" in run(hosts, "backup backup --plaintext", exit_code=1)[1]
     assert Cluster(hosts.var).send_to_any(routes.STATUS()).backup_age_s is None
     assert json.loads(run(hosts, "restore backup -o json")[0])["restored"] == 1
-    assert Cluster(hosts.var).send_to_any(routes.UPGRADE()).format == number
+    assert Cluster(hosts.var).send_to_any(routes.UPGRADE()).format == NEWEST_FORMAT
     assert backup_findings(hosts) == []
 
 
@@ -96,8 +94,9 @@ def test_missing_key_and_dropped_recipient_are_reported_until_they_are_settled(h
         run(hosts, "backup backup")
         before = stored_files(hosts.root / "backup")
         file.write_text(text)
-        for words in ("backup backup", "erase --subject ann --backup backup"):
-            assert f"# removed: {safe}" in run(hosts, words, exit_code=1)[1]
+        assert f"# removed: {safe}" in run(hosts, "backup backup", exit_code=2)[1]
+        erasure = "erase --subject ann --backup backup"
+        assert f"# removed: {safe}" in run(hosts, erasure, exit_code=2)[1]
         assert stored_files(hosts.root / "backup") == before
         file.write_text(f"{text}# {remedy}: {safe}\n")
         assert "no longer opens" not in run(hosts, "backup backup")[1]

@@ -8,7 +8,7 @@ import pytest
 from scripts.stage.cluster import call, wait_until
 from scripts.stage.mixed import MixedCluster
 from scripts.stage.releases import LAST_RELEASE, RELEASES
-from tests.cluster.test_closed_cluster import NEW, following, wait_for_update
+from tests.cluster.following import NEW, following, wait_for_update
 from tests.support.released_tree import ReleasedStele
 
 pytestmark = pytest.mark.cluster

@@ -139,7 +139,8 @@ def test_unfinished_restore_admits_nobody_and_resumes(host, monkeypatch):
 
     monkeypatch.setattr(driver, "send_documents", send_beside_the_old_host)
     assert "its cluster still runs" in host.stele("serve", *BACKUP, exit_code=1)
-    host.start(*BACKUP)
+    assert "add --alone" in host.stele("serve", *BACKUP, exit_code=1)
+    host.start(*BACKUP, "--alone")
     check_restored(host)
 
     other = host.root / "recovery.key"

@@ -357,7 +357,10 @@ def test_only_the_codec_knows_record_versions(modules):
     other_versions = re.compile("CGROUP|^aes_v8_")
     code = {
         module: [
-            getattr(node, field, "") for node in ast.walk(tree) for field in ("id", "attr", "name")
+            name
+            for node in ast.walk(tree)
+            for field in ("id", "attr", "name")
+            if isinstance(name := getattr(node, field, None), str)
         ]
         for module, tree in modules.items()
     }
@@ -367,7 +370,7 @@ def test_only_the_codec_knows_record_versions(modules):
     knowing = {
         module
         for module, names in code.items()
-        if any(version.search(name or "") and not other_versions.search(name) for name in names)
+        if any(version.search(name) and not other_versions.search(name) for name in names)
     }
     assert knowing == {"kvnode.model.codec", "codec.h"}
 

@@ -2,9 +2,6 @@
 
 import errno
 import socket
-import threading
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from msgspec.structs import replace
@@ -19,24 +16,12 @@ from kvnode.security.listener import TLS_REQUIRED_RESPONSE
 from kvnode.views import routes
 from kvnode.views.members import ClusterView
 from tests.support.admin import cluster_of_file
+from tests.support.listeners import Ready, listener
 from tests.support.trusted import contexts, write_cluster
 
 
 def readiness_request(node, timeout_s):
     return api.send(node, routes.READINESS(), timeout_s)
-
-
-class Ready(BaseHTTPRequestHandler):
-    status, body = 200, b'{"ready": true, "reasons": []}'
-
-    def do_GET(self):
-        self.send_response(self.status)
-        self.send_header("Content-Length", str(len(self.body)))
-        self.end_headers()
-        self.wfile.write(self.body)
-
-    def log_message(self, *_):
-        pass
 
 
 class Refusing(Ready):
@@ -45,22 +30,6 @@ class Refusing(Ready):
 
 class Secure(Ready):
     status, body = 400, TLS_REQUIRED_RESPONSE.splitlines(keepends=True)[-1]
-
-
-@contextmanager
-def listener(context, answers=Ready):
-    with HTTPServer(("127.0.0.1", 0), answers) as server:
-        if context is not None:
-            server.socket = context.wrap_socket(server.socket, server_side=True)
-        # The client reports failed handshakes.
-        server.handle_error = lambda *_: None
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield server.server_address[1]
-        finally:
-            server.shutdown()
-            thread.join()
 
 
 @pytest.fixture(scope="module")

@@ -11,12 +11,13 @@ from cluster.admin.cluster import ClusterDenied
 from cluster.admin.upgrade import require_neighbouring_release
 from cluster.errors import CommandError
 from cluster.local.survey import query_nodes
+from cluster.planner import plan_cluster
 from kvnode.views.findings import describe_finding
 from kvnode.views.releases import Release
 from tests.support.admin import cluster_of_file
-from tests.unit.cluster.admin.test_api import Ready, listener
-from tests.unit.cluster.admin.test_cluster import SETTINGS
+from tests.support.listeners import Ready, listener
 
+SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=1, regions=1, port_base=8000, config=None)
 REMEDY = "upgrade all nodes to 0.9 first, or stop them all"
 MEMBERS = {"node": "a1", "ready": True, "regions": {}, "nodes": []}
 

@@ -22,6 +22,9 @@ class Release(NamedTuple):
     #: The format of the clusters that this release creates.
     format: int
     has_backups: bool = True
+    #: Whether its nodes accept this tree's handshake without TLS, and so can be told apart from
+    #: nodes that are down.
+    accepts_handshake: bool = True
 
 
 #: The only release from which a rolling upgrade leads to this tree.
@@ -39,7 +42,7 @@ RELEASES: Final = {
         Release("398e5d28", (0, 3), format=6),
         Release("823ab657", (0, 2), format=5),
         Release("8609ff15", (0, 1), format=4),
-        Release("95abbc4", (0, 1), format=4, has_backups=False),
+        Release("95abbc4", (0, 1), format=4, has_backups=False, accepts_handshake=False),
     )
 }
 

@@ -29,7 +29,7 @@ from scripts.stage.cluster import Answer, LocalCluster, call, wait_until
 from scripts.stage.expect import expect
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.releases import Environment, Release, install_release
-from scripts.stage.report import say
+from scripts.stage.report import print_raw, say
 
 #: Periodic repair is too rare to deliver the writes that a migration might have lost.
 _CONFIG: Final = "[storage]\nballast_bytes = 0\n[antientropy]\ninterval_s = 3600\n"
@@ -62,7 +62,10 @@ def check_migration(
             cluster.stele_of(old, "backup", str(backup))
         _expect_restart_rejected(cluster)
         blocked = _block_keys(cluster, old) if founder.format < _UNBLOCKED_FORMAT else []
-        _expect_node_rejected(cluster)
+        if release.accepts_handshake:
+            _expect_node_rejected(cluster)
+        else:
+            print_raw("NOT CHECKED (its peers seem to be down): the rejection by a new node")
         documents, hints = _crash_with_undelivered_writes(cluster, backed_up)
         _expect_format_kept(cluster, founder.format)
         _make_up(cluster)

@@ -14,7 +14,6 @@ from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.rpc.operations import Op
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.service import RunOutcome
-from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
 from kvnode.views.erasure import DocumentToErase
 from kvnode.views.formatting import format_iso_time
@@ -72,7 +71,7 @@ async def test_nothing_remains_only_once_a_spared_document_has_left_the_files(cl
     for machine in cluster.alive():
         record = machine.stored(document_id)
         tombstone = machine.serving.replica.erasure_orders.states[erasure].order.tombstone_for(
-            document_id, record, record.created_at_ms, 10**9, NEWEST_FORMAT
+            document_id, record, record.created_at_ms, 10**9
         )
         machine.serving.replica.erase_stored_record(document_id, tombstone)
     # Its keys are destroyed within a second.

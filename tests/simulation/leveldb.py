@@ -135,6 +135,10 @@ class LevelDBDisk(SimDisk):
     def close(self):
         """Release the files, as a process exit does. LevelDB writes nothing at that point."""
         if self.engine is not None and not self.engine._database.closed:
+            # After the simulation, its closed loop cannot cancel a check that is still waiting.
+            checks = self.engine._unreadable_tables.checks
+            if any(check.get_loop().is_closed() for check in checks.values()):
+                checks.clear()
             self.engine._close_files()
         self.engine = self.key_file_work = None
 

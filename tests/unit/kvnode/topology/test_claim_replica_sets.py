@@ -173,9 +173,9 @@ def test_a_database_rejects_a_file_with_another_placement(created, edited, remed
         stored.require_same_node_and_cluster(DatabaseIdentity.new(edited, "a1"))
 
 
-def test_release_0_3_takes_only_a_scattered_database_for_its_own():
+def test_identity_row_names_only_a_grouped_placement():
     old, new = (DatabaseIdentity.new(cluster, "a1").encode() for cluster in (OLD, NEW))
-    assert msgspec.msgpack.decode(old) == [6, ID, "a1", 256, 0]
+    assert msgspec.msgpack.decode(old) == [8, ID, "a1", 256, 0]
     assert msgspec.msgpack.decode(new)[1] == f"{ID} (grouped placement, needs release 0.4)"
 
 

@@ -282,7 +282,7 @@ class ClockGuard:
         jump = self._jump
         return SavedClockState(
             self._checked_wall_ms - jump.size_ms,
-            jump.size_awaiting_confirmation_ms,
+            jump.size_awaiting_confirmation_ms - jump.hidden_ms,
             jump.confirmation_waited_ms,
             self.is_jump_witnessed,
             is_unproven=not self.is_proven,
@@ -315,8 +315,13 @@ class ClockGuard:
         return self._waited_before_start_ms + max(0, self._agreed_for_ms)
 
     def _set_steady_time(self, certainty: Certainty, jump_ms: int) -> None:
+        left_ms = self._jump.ms_until_confirmed(self._jump_wait_max_ms)
+        # Another lower bound may lack the same downtime, so it must not shorten the wait either.
+        keeps_wait = certainty is not Certainty.EXACT and max(self.jump_ms, jump_ms) < 0
         self.certainty = certainty
         self._jump.reset(jump_ms)
+        if keeps_wait:
+            self._jump.hidden_ms = max(0, left_ms + jump_ms)
         self._update_state()
 
     def _update_skew_warning(self, peer: NodeId) -> None:

@@ -12,6 +12,9 @@ Rules
    clock. Drift and small corrections are therefore absorbed quickly.
 4. If a jump shrinks during the wait, only the remaining part is confirmed. If it grows, the wait
    for the additional part starts after the first wait ends.
+5. A backward jump that is smaller after a restart may have been corrected in part, or downtime may
+   hide a part of it. The steady time assumes the former, so that no document expires early. The
+   wait assumes the latter, so that restarts do not shorten it.
 """
 
 from enum import IntEnum
@@ -39,6 +42,8 @@ class ClockJump(msgspec.Struct):
     size_awaiting_confirmation_ms: int = 0
     #: How long the current wait has lasted.
     confirmation_waited_ms: int = 0
+    #: The part of a backward jump that downtime may hide. It prolongs the current wait (rule 5).
+    hidden_ms: int = 0
 
     def advance_confirmation_wait(self, passed_ms: int, step_ms: int, wait_max_ms: int) -> None:
         """Record that ``passed_ms`` have elapsed, during which the wall clock jumped ``step_ms``.
@@ -54,21 +59,22 @@ class ClockJump(msgspec.Struct):
             self.size_awaiting_confirmation_ms, self.size_ms, key=abs
         )
         self.confirmation_waited_ms += passed_ms
-        if self.confirmation_waited_ms >= min(abs(self.size_awaiting_confirmation_ms), wait_max_ms):
+        if not self._ms_left_of_current_wait(wait_max_ms):
             self.reset(self.size_ms - self.size_awaiting_confirmation_ms)
 
     def reset(self, size_ms: int) -> None:
         """Set the jump to ``size_ms``, and restart the wait until it is accepted as correct."""
         self.size_ms = self.size_awaiting_confirmation_ms = size_ms
-        self.confirmation_waited_ms = 0
+        self.confirmation_waited_ms = self.hidden_ms = 0
 
     def ms_until_confirmed(self, wait_max_ms: int) -> int:
         """Return the time until the whole jump is accepted as correct, if no other jump follows."""
-        first_ms = max(
-            0,
-            min(abs(self.size_awaiting_confirmation_ms), wait_max_ms) - self.confirmation_waited_ms,
-        )
-        return first_ms + min(abs(self.size_ms - self.size_awaiting_confirmation_ms), wait_max_ms)
+        later_ms = min(abs(self.size_ms - self.size_awaiting_confirmation_ms), wait_max_ms)
+        return self._ms_left_of_current_wait(wait_max_ms) + later_ms
+
+    def _ms_left_of_current_wait(self, wait_max_ms: int) -> int:
+        wait_ms = min(abs(self.size_awaiting_confirmation_ms) + self.hidden_ms, wait_max_ms)
+        return max(0, wait_ms - self.confirmation_waited_ms)
 
 
 class SavedClockState(msgspec.Struct, frozen=True):
@@ -91,10 +97,10 @@ class SavedClockState(msgspec.Struct, frozen=True):
     def jump_at_start(self, wall_ms: int, tolerance_ms: int) -> ClockJump:
         """Return the jump of a process that starts at ``wall_ms``. Downtime counts as a jump."""
         size_ms, waiting_ms = wall_ms - self.steady_ms, self.jump_awaiting_confirmation_ms
-        # A clock that is still behind was not corrected, so downtime has not made its jump smaller.
-        if size_ms < -tolerance_ms:
-            size_ms = min(size_ms, waiting_ms)
-        return ClockJump(size_ms, waiting_ms, self.jump_confirmation_waited_ms)
+        hidden_ms = max(0, size_ms - waiting_ms) if size_ms < -tolerance_ms else 0
+        return ClockJump(
+            size_ms, waiting_ms + hidden_ms, self.jump_confirmation_waited_ms, hidden_ms
+        )
 
 
 def is_better(

@@ -8,6 +8,7 @@ from kvnode.errors import Unavailable
 from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
+from tests.simulation.support.reads import read
 
 
 @simulated()
@@ -73,3 +74,21 @@ async def test_corrected_step_back_is_not_applied_to_a_later_one(cluster, is_dis
     jump(cluster, 40, "a1")
     await asyncio.sleep(NOTICED_S)
     assert not node.serving.clock.rejects_ttls
+
+
+@simulated(settings_of(partitions=1))
+async def test_clocks_that_are_partly_corrected_during_an_outage_expire_nothing_early(cluster):
+    await asyncio.sleep(20)
+    expiring = (await cluster.create("a1", "expiring", ttl_s=600, write=3)).document_id
+    permanent = (await cluster.create("a1", "permanent", write=3)).document_id
+    jump(cluster, -3600, *cluster.machines)
+    await asyncio.sleep(70)
+    cluster.kill(*cluster.nodes)
+    await asyncio.sleep(10)
+    jump(cluster, 3570, *cluster.machines)
+    for machine in cluster.nodes.values():
+        machine.start()
+    await asyncio.sleep(30)
+    assert await read(cluster, "a1", expiring) == "found"
+    await cluster.delete(DOCS, permanent)
+    jump(cluster, 30, *cluster.machines)

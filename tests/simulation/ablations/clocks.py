@@ -209,8 +209,8 @@ def downtime_of_a_peer_hides_a_backward_jump(ours, our_jump_ms, _, their_jump_ms
 @instead(
     ClockGuard,
     "restore_saved_state",
-    "now_ms",
-    test_clock_guard.test_restarts_do_not_shrink_a_backward_jump,
+    "seconds_until_confirmed",
+    test_clock_guard.test_restarts_do_not_shorten_the_wait_after_a_backward_jump,
 )
 def downtime_shrinks_a_backward_jump(self, original, stored):
     original(self, replace(stored, jump_awaiting_confirmation_ms=0))

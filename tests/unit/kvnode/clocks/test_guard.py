@@ -137,17 +137,44 @@ def test_time_follows_a_forward_jump_and_its_correction_at_once():
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5)), max_size=5))
-def test_restarts_do_not_shrink_a_backward_jump(runs):
+def test_restarts_do_not_shorten_the_wait_after_a_backward_jump(runs):
     machine = Machine()
     machine.ahead_ms = -60_000
     machine.guard.check_for_jump()
+    left_s, downtime_ms = 60, 0
     for down_s, up_s in runs:
         machine.restart(1000 * down_s)
         machine.run(1000 * up_s)
-        assert machine.guard.now_ms() == machine.true_ms
+        left_s, downtime_ms = left_s - up_s, downtime_ms + 1000 * down_s
+        assert machine.guard.seconds_until_confirmed == left_s
+        assert machine.guard.rejects_ttls
+        assert machine.guard.now_ms() == machine.true_ms - downtime_ms
     machine.ahead_ms = 0
     machine.restart()
     assert not machine.guard.rejects_ttls, "corrected while the node was down"
+
+
+@given(st.integers(0, HOUR_MS), st.integers(0, 2 * HOUR_MS))
+def test_correction_during_downtime_never_moves_the_time_past_the_true_time(corrected_ms, down_ms):
+    machine = Machine()
+    machine.ahead_ms = -HOUR_MS
+    machine.run(70_000)
+    stopped_ms = machine.true_ms
+    machine.ahead_ms += corrected_ms
+    machine.restart(down_ms)
+    assert stopped_ms - TOLERANCE_MS <= machine.guard.now_ms() <= machine.true_ms
+
+
+def test_peer_that_stopped_later_does_not_shorten_the_wait_after_a_backward_jump():
+    early, late = Machine(), Machine()
+    early.ahead_ms = late.ahead_ms = -HOUR_MS
+    early.run(1000)
+    late.run(11_000)
+    early.restart(3_010_000)
+    late.restart(3_000_000)
+    early.ask(late)
+    assert early.guard.now_ms() == late.guard.now_ms()
+    assert early.guard.seconds_until_confirmed == 3600
 
 
 @pytest.mark.parametrize("down_s", [10, 30, 40, 70, 3600])

@@ -65,7 +65,7 @@ from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.replica.outbox import CURSOR_ROW, ENTRY_ROW
 from kvnode.replica.votes import decode_vote
-from kvnode.state.cluster_state import decode_incarnations
+from kvnode.state.cluster_state import KnownStarts, decode_incarnations
 from kvnode.storage.keys import (
     ERASURE_ORDER_PREFIX,
     IDEMPOTENCY_CONFLICT_PREFIX,
@@ -1096,7 +1096,7 @@ def _is_secret_expiry(document_id, tombstone):
 
 def _is_news(met, values):
     """Whether a peer has seen an incarnation of a node that is missing from the node's disk."""
-    found = decode_incarnations(met) if met is not None else []
+    found = KnownStarts.from_list(decode_incarnations(met)).latest if met is not None else []
     return any(own_incarnation_key(*incarnation) not in values for incarnation in found)
 
 

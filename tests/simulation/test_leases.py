@@ -2,6 +2,7 @@
 
 import asyncio
 from math import inf
+from unittest import mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from docservice.outcomes import DocumentNotFound, FoundDocument
 from kvnode.admin.reports import report_status
 from kvnode.errors import StoreError
 from kvnode.rpc.response_types import FetchResult
+from kvnode.state.cluster_state import Incarnations, decode_incarnations
 from kvnode.storage.identity import ReplacedDatabaseMarker
 from kvnode.storage.keys import PEER_INCARNATION_PREFIX, REPLACED_DATABASE_MARKER_KEY
 from kvnode.topology.ids import NodeId
@@ -16,6 +18,7 @@ from kvnode.topology.settings import HintSettings
 from kvnode.views.cluster import node_view_from_status
 from kvnode.views.doctor import diagnose
 from tests.simulation.checker.history import NoAnswer
+from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending, holders, purged, rebuilt
 from tests.simulation.support.repairs import OFTEN
@@ -105,7 +108,7 @@ async def test_node_on_an_old_disk_copy_is_fenced_by_a_peer_that_knows_its_resta
         lambda: disks[1][incarnations] != first, 30.0, "a2 has not met a3's incarnation"
     )
     await cluster.until(
-        lambda: disks[0][incarnations].endswith(disks[1][incarnations]),
+        lambda: len({decode_incarnations(disk[incarnations])[-1] for disk in disks}) == 1,
         10.0,
         "a1 has not heard of it",
     )
@@ -198,8 +201,10 @@ async def test_doctor_suggests_no_snapshot_that_would_bring_purged_documents_bac
         await cluster.copied(name)
         await asyncio.sleep(3.0)
         cluster.wipe(name)
-        cluster.nodes[name].start()
-        await rebuilt(cluster, name, (kept,), doomed)
+        # This has the effect of a snapshot that is older than the history of starts.
+        with mock.patch.object(Incarnations, "learn_own_history"):
+            cluster.nodes[name].start()
+            await rebuilt(cluster, name, (kept,), doomed)
     cluster.replace_disk("a3", snapshot)
     cluster.nodes["a3"].start()
     await asyncio.sleep(3.0)
@@ -264,3 +269,27 @@ async def test_two_nodes_with_empty_disks_wait_for_the_replica_that_has_data(clu
     cluster.nodes["a3"].start()
     await rebuilt(cluster, "a1", (created.document_id,))
     assert machine.stored(created.document_id) is not None
+
+
+@pytest.mark.parametrize("replaced", [("a2", "a3"), ("a1", "a2", "a3")])
+@simulated(settings_of(partitions=1), seeds=2)
+async def test_old_snapshot_fences_no_peer_whose_disk_was_rebuilt_since(cluster, replaced):
+    """The snapshot knows only early starts of its peers, which their new disks must learn."""
+    document_id = (await cluster.create("a2", "kept", write=3)).document_id
+    snapshot = await cluster.copied("a1")
+    for name in "a2", "a3":
+        cluster.kill(name)
+        await cluster.restart(name)
+    for name in replaced:
+        cluster.wipe(name)
+        await cluster.restart(name)
+        await rebuilt(cluster, name, (document_id,))
+    cluster.replace_disk("a1", snapshot)
+    cluster.nodes["a1"].start()
+    for _ in range(100):
+        await asyncio.sleep(0.1)
+        assert not any(
+            cluster.nodes[name].serving.replica.states.fenced[0] for name in ("a2", "a3")
+        )
+    await rebuilt(cluster, "a1", (document_id,))
+    assert isinstance(await cluster.read("a1", document_id, read=3), FoundDocument)

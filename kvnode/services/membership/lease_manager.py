@@ -70,9 +70,10 @@ Suppose that only one other replica is up, and that it has not seen the missing 
 outdated disk is then served until a node that has seen the incarnation returns. Waiting for all
 replicas would prevent this, but then no node could restart while another is down.
 
-A rebuilt disk has learned only the incarnations that its peers had stored at the time. A peer with
-an older disk may report an earlier one, and so fence it again. Low numbers cannot be ignored,
-because a node on an empty disk counts from 1 again, and may have acknowledged deletes since.
+A rebuilt disk learns its node's last ``HISTORY_LENGTH_MAX`` incarnations from its peers. A peer
+with a disk that is even older may report an earlier one, and so fence it again. Low numbers cannot
+be ignored, because a node on an empty disk counts from 1 again, and may have acknowledged deletes
+since.
 
 Source of leases: Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed
 file cache consistency", SOSP 1989.
@@ -92,7 +93,7 @@ from kvnode.rpc.response_types import CheckinResponse
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.layout.courier import LAYOUT_DELIVERY_MAX_S
 from kvnode.services.service import RunOutcome
-from kvnode.state.cluster_state import Incarnation
+from kvnode.state.cluster_state import Incarnation, KnownStarts
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.settings import is_loopback
 from kvnode.topology.watching import is_too_large_for_full_mesh
@@ -251,7 +252,7 @@ class LeaseManager(ServiceBase):
             self._states.purge_progress(),
             self._incarnations_to_report(peer),
         )
-        size_bytes = 32 * (len(purges) + len(incarnations))
+        size_bytes = 32 * (len(peer_incarnations) + len(purges) + len(incarnations))
         reply = partial(
             connection.reply,
             request_id,
@@ -325,13 +326,18 @@ class LeaseManager(ServiceBase):
             self._renew_lease(partition)
         return RunOutcome.IDLE
 
-    def _send_checkin(self, peer: NodeId, known: Sequence[Incarnation] = ()) -> None:
+    def _send_checkin(self, peer: NodeId, reported: Sequence[Incarnation] = ()) -> None:
+        # The first check-in lists no start, so that the peer reports those that verify a copy.
+        is_first = not reported and peer not in self._confirmed_checkin_sent_at_s
+        history = [] if is_first else self._node_state.incarnations.own_history()
+        known = sorted({*reported, *history})
         request = Checkin(self._incarnation, known)
         on_response = partial(
             self._on_checkin_response, peer, self._clock.monotonic_with_suspend_s()
         )
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
-        self._transport.request(peer, Op.CHECKIN, deadline_s, request, 64, on_response)
+        size_bytes = 64 + 32 * len(known)
+        self._transport.request(peer, Op.CHECKIN, deadline_s, request, size_bytes, on_response)
 
     def _on_checkin_response(
         self, peer: NodeId, sent_s: float, outcome: CheckinResponse | RpcFailure
@@ -370,13 +376,17 @@ class LeaseManager(ServiceBase):
             if peer in self._replicas_in_all_regions[partition]:
                 self._renew_lease(partition)
 
-    def _check_own_disk(self, peer: NodeId, starts: list[Incarnation], *, may_verify: bool) -> None:
-        """Fence this disk if it lacks one of the starts that a peer knows. Raises ReadFailed."""
+    def _check_own_disk(
+        self, peer: NodeId, reported: list[Incarnation], *, may_verify: bool
+    ) -> None:
+        """Fence this disk if it lacks a latest start that a peer knows. Raises ReadFailed."""
         incarnations = self._node_state.incarnations
+        starts, history = KnownStarts.from_list(reported)
         if may_verify:
             incarnations.verify_disk_against_peer(starts)
         if unknown := [start for start in starts if not incarnations.has_own_incarnation(start)]:
             self._fence_stale_disk(peer, unknown)
+        incarnations.learn_own_history(history)
 
     def _renew_lease(self, partition: PartitionId) -> None:
         """Extend this node's lease on a partition, using the other replicas' confirmations.

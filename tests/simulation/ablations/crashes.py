@@ -40,5 +40,5 @@ async def purged_before_promises(self, original, proposals):
 )
 def incarnations_compared_by_number_only(self, original, peer, incarnation, known):
     """Peers compare only start counts, so a wiped disk can catch up by restarting."""
-    later = [one for one in self._stored_incarnations(peer) if one.number < incarnation.number]
+    later = [one for one in self._stored_starts(peer).latest if one.number < incarnation.number]
     return original(self, peer, incarnation, [*known, *later])

@@ -18,7 +18,13 @@ from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
 from kvnode.rpc.request_types import INCARNATION_ID_BYTES
 from kvnode.rpc.response_types import CheckinResponse
 from kvnode.services.membership.lease_manager import LeaseManager
-from kvnode.state.cluster_state import Incarnation, Incarnations, decode_incarnations
+from kvnode.state.cluster_state import (
+    HISTORY_LENGTH_MAX,
+    Incarnation,
+    Incarnations,
+    KnownStarts,
+    decode_incarnations,
+)
 from kvnode.storage.identity import DatabaseIdentity, begin_incarnation, increase_incarnation
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.ids import NodeId
@@ -138,7 +144,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
             heard(RpcFailure("timeout", "the request is lost", may_have_executed=True))
             return
         remembered = Incarnations(there.engine).record_peer_start_unless_stale(
-            NODE, fields[0], fields[1]
+            NODE, Incarnation(*fields[0]), [*map(Incarnation._make, fields[1])]
         )
         there.loop.run_all()  # durable before it responds
         if not remembered:
@@ -216,7 +222,18 @@ def test_node_whose_disk_has_no_record_of_its_previous_start_fails_the_checkin()
         "the same incarnation may come again"
     )
     assert incarnations.record_peer_start_unless_stale(NODE, later, [first]) == []
-    assert incarnations.record_peer_start_unless_stale(NODE, first, []) == [later]
+    assert incarnations.record_peer_start_unless_stale(NODE, first, []) == [later, first, later]
+
+
+def test_history_of_a_peer_is_limited_and_lies_between_its_latest_starts():
+    incarnations = Incarnations(Disk({}).engine)
+    *earlier, met, heard, new = (Incarnation(n, b"a start.") for n in range(2 * HISTORY_LENGTH_MAX))
+    assert incarnations.record_peer_start_unless_stale(NODE, met, earlier) == []
+    incarnations.store_gossiped_incarnation(NODE, heard)
+    reported = incarnations.record_peer_start_unless_stale(NODE, new, [])
+    assert reported == [met, *earlier[-HISTORY_LENGTH_MAX:], heard]
+    assert KnownStarts.from_list(reported).latest == [met, heard]
+    assert incarnations.record_peer_start_unless_stale(NODE, new, [met, heard]) == []
 
 
 def test_incarnation_number_from_the_wire_must_fit_in_64_bits():

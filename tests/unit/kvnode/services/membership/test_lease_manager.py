@@ -221,7 +221,8 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     assert vouched == [[OTHER, later]]
     assert len(owed) == (not is_known)
     (peer, fields, _) = node.sent[0]
-    assert (peer, fields[1]) == (A2, [[*OTHER], [*later]])
+    assert peer == A2
+    assert {OTHER, later} <= set(map(Incarnation._make, fields[1]))
     node.clock.run_all()
     assert node_state_of(node.replica).incarnations.newest_peer_incarnations() == [
         (A3, Incarnation(4, b"the 4th."))

@@ -251,16 +251,21 @@ def node_command(var: ClusterDirectory, node: str) -> list[str]:
     return [*python_command("kvnode", "run"), *files, *secret, *_node_command_arguments(var, node)]
 
 
+def has_unrecovered_database(var: ClusterDirectory, node: str) -> bool:
+    """Return whether a node has set a database aside as corrupt, and has not recovered it."""
+    from kvnode.storage.places import SetAside  # noqa: PLC0415 (slow to import)
+
+    set_aside = SetAside.DAMAGED.find(var.node_directory(node))
+    return not all(exists(aside / "TAKEN-BACK") for aside in set_aside)
+
+
 def recoverable_damaged_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
     """Return the node's old databases whose records can be recovered, or () if that is unknown.
 
     When a node considers its database corrupt, it moves the files into a ``damaged-*`` directory.
     ``kvnode.replica.old_databases`` decides which of these directories are recoverable.
     """
-    from kvnode.storage.places import SetAside  # noqa: PLC0415 (slow to import)
-
-    set_aside = SetAside.DAMAGED.find(var.node_directory(node))
-    if all(exists(aside / "TAKEN-BACK") for aside in set_aside):
+    if not has_unrecovered_database(var, node):
         return ()
     try:
         completed = subprocess.run(  # noqa: S603 (this interpreter and paths of VAR)

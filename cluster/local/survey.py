@@ -11,6 +11,7 @@ Rules
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from operator import itemgetter
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -183,7 +184,7 @@ def collect_findings(
         owners,
         [
             *extra_findings,
-            *_disk_findings(cluster.var, views),
+            *_disk_findings(cluster, views),
             *_load_balancer_findings(edge, views),
         ],
     )
@@ -226,8 +227,9 @@ def _load_balancer_findings(
         yield make_finding("edge-skips", LOAD_BALANCER_NAME, severity=severity, others=skipped)
 
 
-def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
+def _disk_findings(cluster: Cluster, views: Sequence[NodeView]) -> Iterator[Finding]:
     """Yield findings for local nodes with a missing database, or with leftover old databases."""
+    var = cluster.var
     own = [view for view in views if var.is_home_of(view.node.id)]
     lost = {
         view.node.id: str(var.node_directory(view.node.id))
@@ -244,16 +246,28 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
     else:
         yield from (make_finding("no-database", name, directory=at) for name, at in lost.items())
     is_served = any(view.state is NodeState.READY for view in views)
+    damaged = [view for view in own if processes.has_unrecovered_database(var, view.node.id)]
+    # If that many replicas have started over, no peer may have had some of their documents.
+    copies = min(cluster.file.replication.copies, len(cluster.file.node))
+    may_be_last = len(damaged) >= copies and not var.served_backup
     for view in own:
         name = view.node.id
-        if recoverable := processes.recoverable_damaged_databases(var, name):
+        recoverable = processes.recoverable_damaged_databases(var, name)
+        if recoverable and (may_be_last or not is_served or not _are_corrupt(recoverable)):
             severity = None if is_served else Severity.CRITICAL
             yield make_finding("recoverable", name, severity=severity, directory=list(recoverable))
         else:
-            yield from _old_database_findings(var, name)
+            yield from _old_database_findings(var, name, is_last=may_be_last and view in damaged)
 
 
-def _old_database_findings(var: ClusterDirectory, node: str) -> Iterator[Finding]:
+def _are_corrupt(databases: Iterable[str]) -> bool:
+    """Return whether recoverable databases were rightly replaced, so that peers are preferable."""
+    from kvnode.storage.recovery.rebuilding import has_lost_manifest  # noqa: PLC0415 (slow to import)
+
+    return all(has_lost_manifest(Path(database)) for database in databases)
+
+
+def _old_database_findings(var: ClusterDirectory, node: str, *, is_last: bool) -> Iterator[Finding]:
     from kvnode.storage import places  # noqa: PLC0415 (slow to import)
 
     # The node's own finding explains a directory that is missing or unreadable.
@@ -261,7 +275,8 @@ def _old_database_findings(var: ClusterDirectory, node: str) -> Iterator[Finding
         found = map(str, places.places_outside_database(var.node_directory(node)))
         # The node reports the other places itself.
         if databases := list(filter(places.is_old_database, found)):
-            yield make_finding("aside", node, directory=databases)
+            finding = make_finding("aside", node, directory=databases)
+            yield replace(finding, values=finding.values | ({"kind": "last"} if is_last else {}))
 
 
 def explain_stuck_startup(cluster: Cluster) -> str:
@@ -280,7 +295,7 @@ def explain_stuck_startup(cluster: Cluster) -> str:
 
 def check_databases_exist(cluster: Cluster, names: Sequence[str]) -> None:
     """Raise CommandError if a named node has no database, or another cluster uses the ports."""
-    missing = _disk_findings(cluster.var, query_nodes(cluster, cluster.file.node))
+    missing = _disk_findings(cluster, query_nodes(cluster, cluster.file.node))
     relevant = (finding for finding in missing if not {*names}.isdisjoint(finding.nodes))
     if reason := _first_finding_message(cluster.var, relevant, "no-database"):
         raise CommandError(f"{reason}.")

@@ -1641,15 +1641,21 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "some documents; it then shows whether a node must be trusted"
             ),
             cause=(
-                "Its key files did not match its tables, or an older release mistook an unfinished "
-                "write for corruption."
+                "Its key files did not match its tables, its MANIFEST or CURRENT file was lost, or "
+                "an older release mistook an unfinished write for corruption."
             ),
             degrades_cluster=False,
         ),
         "aside": FindingType(
             Severity.NOTE,
             symptom=lambda v: f"has an old database in {format_values(v['directory'])}",
-            advice="delete it once all nodes are healthy",
+            advice=_REMOVE_OLD_DATABASE_ADVICE,
+            advice_by_kind={
+                "last": (
+                    "keep it unless you have restored a backup, because it may hold the only copy "
+                    "of some documents"
+                ),
+            },
             cause=(
                 "The node was replaced, or its database was corrupt. Stele never deletes such a "
                 "directory."

@@ -77,6 +77,22 @@ def test_node_with_corrupt_files_recovers_without_data_loss(cluster, damages):
     assert '"event": "database.replaced"' in cluster.logs()
 
 
+def test_lone_node_keeps_its_documents_and_deletes_without_its_manifest(make_cluster):
+    cluster = make_cluster(nodes=1)
+    cluster.up()
+    directory = cluster.var.node_directory("a1")
+    documents = create(cluster, "a1", 10, "")
+    for pattern in ("MANIFEST-*", "CURRENT"):
+        deleted = f"{cluster.http_url('a1')}/documents/{documents.popitem()[0]}"
+        assert call("DELETE", deleted).status == 204
+        cluster.kill("a1")
+        _largest(directory, pattern).write_bytes(b"")
+        cluster.start("a1")
+        check_readable(cluster, documents)
+        assert call("GET", deleted).status == 410
+    assert not list(directory.glob("damaged-*"))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("damage", DAMAGES_READ)
 def test_node_with_a_corrupt_table_returns_no_wrong_data(make_cluster, damage):

@@ -380,9 +380,26 @@ def only_intact_copy_is_down(site):
 
 
 def _corrupt(site, *nodes):
+    """Without its log, a database cannot be rebuilt from its own files."""
+    _lose_manifests(site, *nodes)
+    for node in nodes:
+        for file in site.path(site.database(node)).glob("[0-9]*.log"):
+            file.unlink()
+
+
+def _lose_manifests(site, *nodes):
     for node in nodes:
         for file in site.path(site.data(node)).rglob("MANIFEST-*"):
             file.write_bytes(bytes(file.stat().st_size))
+
+
+@incident("recoverable", "up")
+def all_manifests_lost(site):
+    site.stop(*site.nodes)
+    _lose_manifests(site, *site.nodes)
+    site.start(*site.nodes)
+    assert "has recovered its data" in _follow_repair(site, "recoverable")
+    site.sh("rm -r " + " ".join(f"{site.database(node)}/damaged-*" for node in site.nodes))
 
 
 @incident("copies-doubted", "up hosts", is_harmless=False)
@@ -400,6 +417,7 @@ def only_copy_corrupt(site):
     _corrupt(site, "a1")
     site.sh(f"stele serve {site.directory}")
     site.follow_advice("copies-doubted")
+    assert "keep it" in site.advice("aside")
     site.start("a1")
 
 

@@ -71,6 +71,7 @@ async def test_corrected_step_back_is_not_applied_to_a_later_one(cluster, is_dis
     cluster.kill("a1")
     jump(cluster, -40, "a1")
     await cluster.restart("a1")
+    assert node.serving.clock.seconds_until_confirmed <= 40
     jump(cluster, 40, "a1")
     await asyncio.sleep(NOTICED_S)
     assert not node.serving.clock.rejects_ttls

@@ -222,7 +222,7 @@ class ClockSkewMonitor(ServiceBase):
         is_waiting = bool(guard.jump_ms) or not guard.is_proven
         interval_s = self._checkpoint_interval_s
         if self._has_stored_backward_jump and guard.jump_ms >= 0 and not self._disk.out_of_space:
-            # A later start with a slow clock would add the old jump to it, and end up far ahead.
+            # A later start with a slow clock would wait for as long as the old jump.
             interval_s = 0.0
         elif self._replica.disk_low:
             # The remaining space is reserved for deletes, but the end of a wait frees more of it.

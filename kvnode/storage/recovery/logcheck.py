@@ -64,7 +64,8 @@ _MANIFEST_FIELDS_BY_TAG: Final = {
     7: "vvvss",
     9: "v",
 }
-_LOG_NUMBER_TAG, _TABLE_REMOVED_TAG, _TABLE_ADDED_TAG = 2, 6, 7
+_LOG_NUMBER_TAG, _NEXT_FILE_TAG, _LAST_SEQUENCE_TAG = 2, 3, 4
+_TABLE_REMOVED_TAG, _TABLE_ADDED_TAG = 6, 7
 #: LevelDB appends a sequence number and a type to each key.
 _KEY_TRAILER_BYTES: Final = 8
 
@@ -185,7 +186,7 @@ def _is_valid_batch_start(block: bytes, position: int) -> bool:
     end = position + _RECORD_HEADER.size + length
     if kind not in (_FULL, _FIRST) or end > len(block):
         return False
-    return _masked_crc(crc32c(memoryview(block)[position + _RECORD_HEADER.size - 1 : end])) == int(
+    return masked_crc(crc32c(memoryview(block)[position + _RECORD_HEADER.size - 1 : end])) == int(
         crc
     )
 
@@ -205,7 +206,7 @@ def _has_flipped_bit(block: bytes, position: int) -> bool:
     if end > len(block):
         return False
     computed = crc32c(memoryview(block)[position + _RECORD_HEADER.size - 1 : end])
-    if (difference := _masked_crc(computed) ^ crc).bit_count() == 1:
+    if (difference := masked_crc(computed) ^ crc).bit_count() == 1:
         return _is_sector_written(block, position, position + (difference.bit_length() - 1) // 8)
     rotated = crc - 0xA282EAD8 & 0xFFFFFFFF
     changed = computed ^ (rotated >> 17 | rotated << 15) & 0xFFFFFFFF
@@ -235,7 +236,7 @@ def _has_corrupt_length(block: bytes, position: int) -> bool:
     start = position + _RECORD_HEADER.size
     computed = crc32c(bytes((kind,)))
     for end in range(start, len(block) + 1):
-        if _masked_crc(computed) == crc:
+        if masked_crc(computed) == crc:
             return bool(end != start + length)
         computed = crc32c(block[end : end + 1], computed)
     return False
@@ -278,13 +279,13 @@ def parse_manifest(manifest: bytes) -> FilesListedInManifest | None:
     """Parse the intact part of a manifest. Returns None if the file is not a manifest."""
     log_number, live = None, dict[int, Table]()
     try:
-        for change in _valid_batches(manifest):
+        for change in valid_batches(manifest):
             position = 0
             while position < len(change):
-                tag, position = _decode_varint(change, position)
+                tag, position = decode_varint(change, position)
                 values, keys = [], []
                 for field in _MANIFEST_FIELDS_BY_TAG[tag]:
-                    value, position = _decode_varint(change, position)
+                    value, position = decode_varint(change, position)
                     if field == "s":
                         position += value
                         keys.append(change[position - value : position - _KEY_TRAILER_BYTES])
@@ -312,13 +313,13 @@ def sequence_range_of(log: bytes) -> SequenceRange | None:
     """Return the sequence numbers in the intact part of a log; None if it has no batch."""
     numbered = [
         _BATCH_HEADER.unpack_from(batch)
-        for batch in _valid_batches(log)
+        for batch in valid_batches(log)
         if len(batch) >= _BATCH_HEADER.size
     ]
     return SequenceRange(numbered[0][0], sum(numbered[-1])) if numbered else None
 
 
-def _valid_batches(log: bytes) -> Iterator[bytes]:
+def valid_batches(log: bytes) -> Iterator[bytes]:
     """Yield a log's batches, reassembled from their records, up to the first invalid one."""
     found = find_invalid_batch(io.BytesIO(log))
     end = found.offset if found is not None else len(log)
@@ -335,11 +336,24 @@ def _valid_batches(log: bytes) -> Iterator[bytes]:
                 yield batch
 
 
-def _masked_crc(crc: int) -> int:
+def encode_empty_manifest(next_file_number: int) -> bytes:
+    """Return the manifest of an empty database whose files are numbered from a given number."""
+    fields = _LOG_NUMBER_TAG, 0, _NEXT_FILE_TAG, next_file_number, _LAST_SEQUENCE_TAG, 0
+    edit = b"".join(map(_encode_varint, fields))
+    return _RECORD_HEADER.pack(masked_crc(crc32c(bytes([_FULL]) + edit)), len(edit), _FULL) + edit
+
+
+def _encode_varint(value: int) -> bytes:
+    if value < 0x80:
+        return bytes([value])
+    return bytes([value & 0x7F | 0x80]) + _encode_varint(value >> 7)
+
+
+def masked_crc(crc: int) -> int:
     return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
 
 
-def _decode_varint(encoded: bytes, position: int) -> tuple[int, int]:
+def decode_varint(encoded: bytes, position: int) -> tuple[int, int]:
     """Decode a varint, and return its value and the position after it."""
     value = 0
     for shift in range(0, 64, 7):
@@ -348,4 +362,4 @@ def _decode_varint(encoded: bytes, position: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
             return value, position
-    raise ValueError("a varint in the LevelDB manifest exceeds 64 bits")
+    raise ValueError("a varint in a LevelDB file exceeds 64 bits")

@@ -80,6 +80,17 @@ def find_corruption_and_torn_writes(
     manifest = current_manifest(directory)
     if manifest is None:
         return DatabaseIntegrityReport("its CURRENT file does not name a manifest")
+    report, oldest_log_number = check_manifest(manifest)
+    if report.corruption_message is not None:
+        return report
+    logs = check_logs(directory, oldest_log_number, synced=synced)
+    if logs.corruption_message is not None:
+        return logs
+    return DatabaseIntegrityReport(None, [*report.torn_writes, *logs.torn_writes])
+
+
+def check_manifest(manifest: Path) -> tuple[DatabaseIntegrityReport, int]:
+    """Apply rule 3. Also returns the number of the oldest unflushed log. Raises OSError."""
     content = manifest.read_bytes()
     truncations = []
     if broken := find_invalid_batch(BytesIO(content)):
@@ -91,11 +102,17 @@ def find_corruption_and_torn_writes(
         or tables.oldest_unflushed_log_number is None
         or (broken and broken.is_corruption)
     ):
-        return DatabaseIntegrityReport(damaged)
-    missing = _describe_missing_file(directory, tables)
+        return DatabaseIntegrityReport(damaged), 0
+    missing = describe_missing_file(manifest.parent, tables)
     if missing is not None:
-        return DatabaseIntegrityReport(damaged if broken else f"{missing} is missing")
-    logs = _unflushed_logs(directory, tables.oldest_unflushed_log_number)
+        return DatabaseIntegrityReport(damaged if broken else f"{missing} is missing"), 0
+    return DatabaseIntegrityReport(None, truncations), tables.oldest_unflushed_log_number
+
+
+def check_logs(directory: Path, oldest_number: int, *, synced: bool) -> DatabaseIntegrityReport:
+    """Apply rules 1 and 2 to the logs from a given number on. Raises OSError."""
+    truncations: list[TornWrite] = []
+    logs = _unflushed_logs(directory, oldest_number)
     for index, log in enumerate(logs):
         with log.open("rb") as opened:
             broken = find_invalid_batch(opened)
@@ -129,7 +146,7 @@ def table_files_in_manifest(directory: Path) -> Sequence[Path]:
 
     The directory may hold further tables that were being written when the process died.
     """
-    manifest = current_manifest(directory) if exists(directory / "CURRENT") else None
+    manifest = current_manifest(directory)
     tables = parse_manifest(manifest.read_bytes()) if manifest is not None else None
     live = tables.tables if tables is not None else {}
     return [
@@ -155,12 +172,15 @@ def _continues_in_next_log(log: Path, later: Sequence[Path]) -> bool:
 
 def current_manifest(directory: Path) -> Path | None:
     """Return the manifest that ``CURRENT`` refers to; None if there is no such file."""
-    name = (directory / "CURRENT").read_bytes().decode(errors="replace")
+    try:
+        name = (directory / "CURRENT").read_bytes().decode(errors="replace")
+    except FileNotFoundError:
+        return None
     known = re.fullmatch(r"MANIFEST-[0-9]{1,20}\n", name)
     return manifest if known and exists(manifest := directory / name.rstrip()) else None
 
 
-def _describe_missing_file(directory: Path, tables: FilesListedInManifest) -> str | None:
+def describe_missing_file(directory: Path, tables: FilesListedInManifest) -> str | None:
     """Describe the first missing file that the manifest lists. Returns None if all exist."""
     log = f"{tables.oldest_unflushed_log_number:06d}.log"
     if tables.oldest_unflushed_log_number and not exists(directory / log):

@@ -101,7 +101,7 @@ def repair_skips_expired_generations(ours, theirs):
 @instead(
     ClockSkewMonitor,
     "_store_clock_checkpoint_if_due",
-    "rejects_ttls",
+    "seconds_until_confirmed",
     partial(clocks.test_corrected_step_back_is_not_applied_to_a_later_one, 0, False),
 )
 def end_of_a_backward_jump_is_stored_late(self, original):

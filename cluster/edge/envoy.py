@@ -61,6 +61,10 @@ _OUTLIER_DETECTION: Final[JsonObject] = {
     # A node whose connections fail stays ejected for the full time, even if its checks succeed.
     "successful_active_health_check_uneject_host": False,
 }
+_RETRY_BUDGET: Final[JsonObject] = {
+    "budget_percent": {"value": policy.RETRY_BUDGET_PERCENT},
+    "min_retry_concurrency": policy.RETRY_BUDGET_CONCURRENCY_MIN,
+}
 
 
 def envoy_configuration(
@@ -114,6 +118,11 @@ def envoy_configuration(
                     _upstream_cluster(settings, region, secure)
                     | _service_discovery_settings(settings, region, nodes_files)
                     for region in settings.region_names
+                ),
+                *(
+                    _attempts_cluster(settings, region)
+                    for region in settings.region_names
+                    if len(settings.region_names) > 1
                 ),
                 _statistics_cluster(admin_address),
             ],
@@ -302,7 +311,7 @@ def _routes(settings: ClusterSettings, listener: LoadBalancerListener) -> Iterat
         region_header = [header_matcher(policy.REGION_HEADER, region)] if named else []
         for headers, retries in _retry_settings_by_request(settings):
             route = {
-                "cluster": policy.backend_name(region),
+                "cluster": _route_target_name(settings, region),
                 "timeout": _format_duration(policy.response_timeout_s(settings)),
             }
             match = {"prefix": "/", "headers": [*region_header, *headers]}
@@ -354,14 +363,34 @@ def _retry_policy(on: str, **more: object) -> JsonObject:
                 "retry.host.previous_hosts.v3.PreviousHostsPredicate",
             )
         ],
-        # The last attempt goes to another region, in case this region has no third node.
-        "retry_priority": _typed_extension(
-            "envoy.retry_priorities.previous_priorities",
-            "retry.priority.previous_priorities.v3.PreviousPrioritiesConfig",
-            update_frequency=policy.RETRIES_MAX,
-        ),
         "host_selection_retry_max_attempts": _HOST_SELECTION_ATTEMPTS_MAX,
         **more,
+    }
+
+
+def _route_target_name(settings: ClusterSettings, region: str) -> str:
+    return f"attempts-{region}" if len(settings.region_names) > 1 else policy.backend_name(region)
+
+
+def _attempts_cluster(settings: ClusterSettings, region: str) -> JsonObject:
+    """Return the Envoy cluster that sends a request's last attempt to the next region.
+
+    That region's own cluster prefers the ready nodes of all regions to its unready ones. Envoy's
+    ``previous_priorities`` would choose an unready node instead, which may lack deletes.
+    """
+    own, following, *_ = map(policy.backend_name, policy.failover_order(settings, region))
+    return {
+        "name": _route_target_name(settings, region),
+        "connect_timeout": _format_duration(policy.CONNECT_TIMEOUT_S),
+        "lb_policy": "CLUSTER_PROVIDED",
+        "cluster_type": _typed_extension(
+            "envoy.clusters.composite",
+            "clusters.composite.v3.ClusterConfig",
+            clusters=[{"name": name} for name in (*[own] * policy.RETRIES_MAX, following)],
+        ),
+        # The router reads these two from the route's cluster, and not from the node's.
+        "typed_extension_protocol_options": _upstream_protocol_options(settings),
+        "circuit_breakers": {"thresholds": [{"retry_budget": _RETRY_BUDGET}]},
     }
 
 
@@ -372,10 +401,7 @@ def _upstream_cluster(
     per_node = policy.connections_per_node_max(settings)
     limits = ("max_connections", "max_requests", "max_pending_requests")
     thresholds: JsonObject = dict.fromkeys(limits, len(settings.node) * per_node)
-    thresholds["retry_budget"] = {
-        "budget_percent": {"value": policy.RETRY_BUDGET_PERCENT},
-        "min_retry_concurrency": policy.RETRY_BUDGET_CONCURRENCY_MIN,
-    }
+    thresholds["retry_budget"] = _RETRY_BUDGET
     upstream_tls = {}
     if secure:
         # Health checks use the same transport socket, so they use TLS too.
@@ -401,28 +427,7 @@ def _upstream_cluster(
         },
         # A node is removed from the file only after it has left its region.
         "ignore_health_on_host_removal": True,
-        "typed_extension_protocol_options": {
-            "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": {
-                "@type": f"{_TYPE_URL_PREFIX}.extensions.upstreams.http.v3.HttpProtocolOptions",
-                "common_http_protocol_options": {
-                    "idle_timeout": _format_duration(policy.upstream_idle_timeout_s(settings))
-                },
-                "explicit_http_config": {"http_protocol_options": {}},
-                # No node sends this status, so responses never count against a node. Only
-                # connections that break or time out do.
-                "outlier_detection": {
-                    "error_matcher": {
-                        "http_response_headers_match": {
-                            "headers": [
-                                header_matcher(
-                                    ":status", str(policy.NODE_CONNECTION_LOST_ERROR["status"])
-                                )
-                            ]
-                        }
-                    }
-                },
-            }
-        },
+        "typed_extension_protocol_options": _upstream_protocol_options(settings),
         # Beyond its own limit a node closes connections, possibly with a create in flight. These
         # limits make requests wait in Envoy instead, or fail there.
         "circuit_breakers": {
@@ -449,6 +454,31 @@ def _upstream_cluster(
             }
         ],
         "outlier_detection": _OUTLIER_DETECTION,
+    }
+
+
+def _upstream_protocol_options(settings: ClusterSettings) -> JsonObject:
+    return {
+        "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": {
+            "@type": f"{_TYPE_URL_PREFIX}.extensions.upstreams.http.v3.HttpProtocolOptions",
+            "common_http_protocol_options": {
+                "idle_timeout": _format_duration(policy.upstream_idle_timeout_s(settings))
+            },
+            "explicit_http_config": {"http_protocol_options": {}},
+            # No node sends this status, so responses never count against a node. Only
+            # connections that break or time out do.
+            "outlier_detection": {
+                "error_matcher": {
+                    "http_response_headers_match": {
+                        "headers": [
+                            header_matcher(
+                                ":status", str(policy.NODE_CONNECTION_LOST_ERROR["status"])
+                            )
+                        ]
+                    }
+                }
+            },
+        }
     }
 
 

@@ -35,6 +35,7 @@ def site(running):
     balancer, nodes = running
     for node in nodes.values():
         node.behaviour, node.ready, node.rejects_after_s = "serves", True, 0.0
+        node.serves = False
     balancer.wait_for(list(nodes))
     wait_until(lambda: responders(balancer) == {"a1"})
     for node in nodes.values():
@@ -76,6 +77,19 @@ def test_envoy_takes_a_write_to_the_next_region_after_any_other_503(site, write)
         pytest.skip("HAProxy changes the region only after failed health checks")
     nodes["a1"].behaviour = "refuses"
     assert send(balancer, *write).json["node"] == "b1"
+
+
+def test_last_attempt_goes_to_no_unready_node_while_one_is_ready(site):
+    """A node that is cut off reports itself as degraded, and may lack a delete."""
+    balancer, nodes = site
+    for name in ("b1", "c1", "d1"):
+        nodes[name].ready, nodes[name].serves = False, True
+    wait_until(lambda: responders(balancer, {"Stele-Region": "b"}) == {"a1"})
+    balancer.wait_for(["a1"])
+    nodes["a1"].behaviour = "refuses"
+    for node in nodes.values():
+        node.received.clear()
+    assert (send(balancer, "GET", "/objects/k", {}).status, receivers(nodes)) == (503, ["a1"])
 
 
 def test_all_requests_of_a_region_fail_over_to_the_same_region(site):

@@ -19,8 +19,10 @@ SECRET_ROUTES = [route for route in ENDPOINTS if route.startswith(SECRETS_ROUTE)
 
 
 def envoy_counter(balancer, name):
-    url = f"http://127.0.0.1:{balancer.settings.edge.admin_port}/stats?filter=from-a.{name}$"
-    return int(call("GET", url).body.split()[-1])
+    url = f"http://127.0.0.1:{balancer.settings.edge.admin_port}/stats?filter=-a.{name}$"
+    lines = call("GET", url).body.splitlines()
+    assert lines
+    return sum(int(line.split()[-1]) for line in lines)
 
 
 def test_unavailable_home_uses_no_retries_and_ejects_no_node(program, tmp_path):

@@ -60,6 +60,12 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
     assert json.loads(json.dumps(named)) == named
     assert named["listeners"] == from_files["listeners"]
     assert named["clusters"].pop() == from_files["clusters"].pop(), "the one for statistics"
+    for region in reversed(settings.region_names) if len(files) > 1 else ():
+        attempts = named["clusters"].pop()
+        assert attempts == from_files["clusters"].pop()
+        own, following, *_ = map(policy.backend_name, policy.failover_order(settings, region))
+        names = [entry["name"] for entry in attempts["cluster_type"]["typed_config"]["clusters"]]
+        assert names == [own, own, following]
     clusters = zip(settings.region_names, named["clusters"], from_files["clusters"], strict=True)
     ports = [one["address"]["socket_address"]["port_value"] for one in named["listeners"]]
     assert ports == [*range(8080, 8081 + len(files)), 10_080]
@@ -134,7 +140,7 @@ def test_node_hostnames_are_resolved_periodically():
     first, *others = settings.node
     named = replace(settings, node=(replace(first, host="node1.example"), *others))
     for files in (None, {"a": "a.json", "b": "b.json"}):
-        for cluster in envoy_configuration(named, files)["static_resources"]["clusters"][:-1]:
+        for cluster in envoy_configuration(named, files)["static_resources"]["clusters"][:2]:
             assert cluster["type"] == "STRICT_DNS"
     sections = sections_of(haproxy_configuration(named))
     assert "parse-resolv-conf" in sections["resolvers dns"]

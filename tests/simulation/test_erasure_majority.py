@@ -1,11 +1,14 @@
 """An application's erasure is accepted only if a majority has it. An operator's needs none."""
 
 import asyncio
+from functools import partial
+from itertools import product
 
 import pytest
 
 from kvnode.errors import CutOff, WriteTimeout
 from kvnode.rpc.operations import Op
+from kvnode.services.removal import subject_search
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 from tests.simulation.support.erasure_orders import (
@@ -47,6 +50,18 @@ async def test_cut_off_node_rejects_an_erasure_and_stores_nothing(cluster, after
     assert nodes_with_an_order(cluster) == []
     await erase(cluster, "a2")
     assert all(is_erased_on(cluster, name, document_id) for name in ("a2", "a3"))
+
+
+@simulated(seeds=3)
+async def test_subject_that_takes_long_to_search_is_erased(cluster):
+    """A search of all its documents would outlast the request, so every node would look cut off."""
+    document_ids = [await create(cluster, "a1", f"{n}", "ann", quorum=3) for n in range(30)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subject_search, "_ROWS_PER_SLICE", 1)
+        patch.setattr(subject_search, "next_iteration", partial(asyncio.sleep, 0.1))
+        erasure = await erase(cluster, "a1")
+    assert (erasure.dropped_node_count, erasure.document_count) == (3, 30)
+    assert all(is_erased_on(cluster, *pair) for pair in product(cluster.nodes, document_ids))
 
 
 @simulated(seeds=3)

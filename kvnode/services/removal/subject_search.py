@@ -1,7 +1,8 @@
 """Searches this node for a subject's documents, before an erasure, after it, or in its dry run.
 
-Indexes make the cost follow the subject. A search still has a limit, because a request waits for
-it. An incomplete search leads to an order, whose execution has no limit.
+Indexes make the cost follow the subject. A search is still limited in rows and in time, because a
+request waits for it, and a node that responds late counts as unreachable. An incomplete search
+leads to an order, whose execution has no limit.
 
 Outside a dry run, a search also ends the repeats of the subject's takes, as it may lead to no order
 (``kvnode.replica.kept_secrets``, rule 4). That comes last, as a take may finish during the search.
@@ -32,7 +33,12 @@ _Row = tuple[bytes, Create | None]
 
 
 async def search_subject(
-    replica: Replica, request: SearchRequest, now_ms: int, *, is_dry_run: bool = False
+    replica: Replica,
+    request: SearchRequest,
+    now_ms: int,
+    is_late: Callable[[], bool],
+    *,
+    is_dry_run: bool = False,
 ) -> SearchResult:
     """Return the documents of a subject that this node has, live or not."""
     tenant, subject_hash = request.tenant, request.subject_hash
@@ -45,20 +51,22 @@ async def search_subject(
         return subject_hash in attributes.subjects and (attributes.tenant or "") == tenant
 
     prefix = subject_hash[:SUBJECT_PREFIX_BYTES]
-    await _add_documents(result, replica, prefix, concerns, request.created_until_ms)
+    await _add_documents(result, replica, prefix, concerns, request.created_until_ms, is_late)
     if not is_dry_run:
         replica.kept_secrets.drop_matching(prefix, concerns, request.created_until_ms)
     return result
 
 
-async def search_order(replica: Replica, order: ErasureOrder, now_ms: int) -> SearchResult:
+async def search_order(
+    replica: Replica, order: ErasureOrder, now_ms: int, is_late: Callable[[], bool]
+) -> SearchResult:
     """Return the documents on this node that a subject's order covers, live or not."""
     state = replica.erasure_orders.states.get(order.id)
     result = SearchResult(now_ms, order.id if state and state.has_found_documents else None)
     if not order.subject_prefix:
         return result
     return await _add_documents(
-        result, replica, order.subject_prefix, order.concerns, order.created_until_ms
+        result, replica, order.subject_prefix, order.concerns, order.created_until_ms, is_late
     )
 
 
@@ -68,6 +76,7 @@ async def _add_documents(
     prefix: bytes,
     concerns: Callable[[StoredAttributes], bool],
     until_ms: int | None,
+    is_late: Callable[[], bool],
 ) -> SearchResult:
     async def search(rows: Iterator[_Row], limit: int) -> None:
         for number, (document_id, create) in enumerate(islice(rows, limit), 1):
@@ -79,6 +88,8 @@ async def _add_documents(
                     result.newest_created_at_ms = newest_ms
             if number % _ROWS_PER_SLICE == 0:
                 await next_iteration()
+            if is_late():
+                break
         if next(rows, None) is not None:
             result.unchecked_reason = "it has more documents or queued writes than a search covers"
 

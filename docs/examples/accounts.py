@@ -76,7 +76,7 @@ class Accounts:
                 with suppress(stele.NoSuchErasure):  # the cluster was restored in the meantime
                     erasure = self.store.get_erasure(erasure_id)
             # Even if the cluster has no document of the user, the backup may still have one.
-            erasure = erasure or self.store.erase_subject(user, record_missing=True)
+            erasure = erasure or self.store.erase_subject(user)
             # ``backed_up`` is None if no backup follows the cluster.
             if erasure.unreadable and erasure.backed_up is not False:
                 del self.deletions[user]

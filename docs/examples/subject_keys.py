@@ -4,7 +4,6 @@ A disk snapshot or a copy of a backup keeps only ciphertext, which is useless on
 """
 
 from collections.abc import MutableMapping
-from contextlib import suppress
 
 import stele
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -32,5 +31,4 @@ class PersonalDocuments:
 
     def erase(self, subject: str) -> None:
         self._keys.pop(subject, None)
-        with suppress(stele.NotFound):
-            self._store.erase_subject(subject)
+        self._store.erase_subject(subject)

@@ -832,7 +832,10 @@ def test_take_request_uses_the_whole_deadline_instead_of_the_per_attempt_timeout
 
 def test_client_erases_a_subject_and_polls_the_erasure(client, proxy, key):
     subject = f"{key}, é/%41"
-    assert failure(client.erase_subject(subject)) == ("not-found", "not_applied")
+    assert failure(client.erase_subject(subject, record_missing=False)) == (
+        "not-found",
+        "not_applied",
+    )
     created = [
         client.create("text", subjects=["another", subject]),
         *client.create_many([{"content": "text", "subjects": s} for s in ([subject], [], None)]),

@@ -73,8 +73,8 @@ def test_rejects_invalid_arguments(client, subject, options, code):
 
 
 def test_person_without_documents_can_be_erased(client, proxy, name):
-    assert client.erase_subject(name, missing_ok=True) is None
-    assert failure(client.erase_subject(name))[0] == "not-found"
+    assert client.erase_subject(name, missing_ok=True, record_missing=False) is None
+    assert failure(client.erase_subject(name, record_missing=False))[0] == "not-found"
     proxy.script.append(faults.problem("no-such-page"))
     assert failure(client.erase_subject(name, missing_ok=True))[0] == "no-such-page"
     client.create("text", subjects=[name])
@@ -82,8 +82,8 @@ def test_person_without_documents_can_be_erased(client, proxy, name):
     assert client.get_subject_documents(name)["documents"] == []
 
 
-def test_erasure_of_a_person_without_documents_is_recorded_on_request(client, name):
-    erasure = client.erase_subject(name, record_missing=True)
+def test_erasure_of_a_person_without_documents_is_recorded(client, name):
+    erasure = client.erase_subject(name, missing_ok=True)
     assert (erasure["documents"], erasure["backed_up"]) == (0, True)
     assert client.get_erasure(erasure["id"])["receipt"] == erasure["receipt"] is not None
     assert client.erase_subject(name, missing_ok=True, record_missing=False) is None

@@ -333,7 +333,7 @@ def test_commands_accept_utf8_keys_and_print_no_control_characters(cluster):
 
 def test_erasing_a_subject_erases_its_earlier_documents_and_no_others(url, client, key):
     with pytest.raises(stele.NotFound):
-        client.erase_subject(key)
+        client.erase_subject(key, record_missing=False)
     everywhere = stele.How("all")
     live, keyed, deleted, other = (
         client.create("text", key=name, subjects=subjects, how=everywhere)

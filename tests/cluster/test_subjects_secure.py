@@ -32,7 +32,7 @@ def test_erasure_is_complete_only_once_no_node_has_the_tenants_documents(tmp_pat
         put = ("put", "--key", "k", "--subject", SUBJECT, "--consistency", "all", "--tenant")
         hosts.stele(*put, "bank", content=CONTENTS["bank"])
         with pytest.raises(stele.NotFound):
-            shop.erase_subject(SUBJECT)
+            shop.erase_subject(SUBJECT, record_missing=False)
         shop.create(CONTENTS["shop"], key="k", subjects=[SUBJECT], how=stele.How("all"))
         secret, cluster_id = bytes.fromhex(hosts.signing.secret), bytes.fromhex(node.cluster_id)
         subject_hash = SubjectHasher(secret, cluster_id, "shop").hash(SUBJECT)

@@ -37,7 +37,8 @@ async def test_tenant_erases_and_polls_only_its_own_subjects():
     async with serving(book=ClusterRegistry(), trace=trace) as served:
         for token in (shop, other):
             await create(served, [MARK], **token)
-        unknown, erased = await erase(served, **default), await erase(served, **shop)
+        declining = json.dumps({"subject": MARK, "record_missing": False}).encode()
+        unknown, erased = await erase(served, declining, **default), await erase(served, **shop)
         assert (unknown.problem.code, erased.status) == ("not-found", 202)
         assert [await read_status(served, **token) for token in (shop, other)] == [410, 200]
         location = erased.headers["location"]

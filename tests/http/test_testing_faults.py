@@ -287,7 +287,7 @@ def test_take_with_an_unknown_outcome_can_be_repeated_until_something_ends_that(
     body = create_secret(url)
     with url.failing("take-outcome-unknown"):
         assert take_status(url, body) == 504
-    assert erase_status(url, "bob") == 404
+    assert erase_status(url, "bob") == 202
     assert (take_status(url, body, OTHER_CALLER), take_status(url, body)) == (410, 200)
     end(url)
     assert take_status(url, body) == 410

@@ -93,4 +93,4 @@ def test_erasure_completes_at_the_erasure_deadline_and_is_kept_for_the_retention
         with pytest.raises(stele.NoSuchErasure):
             documents.get_erasure(erasure.id)
         with pytest.raises(stele.NotFound):
-            documents.erase_subject("ann")
+            documents.erase_subject("ann", record_missing=False)

@@ -28,7 +28,7 @@ async def erase(call: Call) -> Reply:
     wait.require_waiting()
     deadline_s, record_missing = (
         call.api.now_s() + wait.remaining_s(),
-        request.record_missing is True,
+        request.record_missing is not False,
     )
     erasure = await subjects.erase(request.subject, deadline_s, record_missing=record_missing)
     receipt = subjects.receipt_for(erasure)

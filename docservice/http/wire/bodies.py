@@ -232,8 +232,8 @@ class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 _RecordMissing = Annotated[
     bool,
     Meta(
-        description="Record the erasure even if no node has a document of the subject, instead of "
-        "responding with 404. A backup may still have one."
+        description="By default, the erasure is recorded even if no node has a document of the "
+        "subject, because a backup may still have one. With false, the response is then 404."
     ),
 ]
 

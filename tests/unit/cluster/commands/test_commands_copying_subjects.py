@@ -34,7 +34,7 @@ def line_with_subject(content, tenant=""):
 def erased_count(cluster, subject):
     with Client(cluster.urls[""], session=False) as client:
         try:
-            return client.erase_subject(subject).documents
+            return client.erase_subject(subject, record_missing=False).documents
         except NotFound:
             return 0
 

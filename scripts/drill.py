@@ -95,7 +95,7 @@ def drill(
             cluster.wait_connected()
             # The comparison uses stored ids, so it needs no tenants, and thus no secret.
             seconds = cluster.show("restore", str(backup.resolve()), "--new-identity", *key_option)
-            cluster.show("backup", "again", *key_option)
+            cluster.show("backup", "./again", *key_option)
             found = open_backup(Path(root) / "again", keys)
             mismatches = list(differences(expected, found, time.time_ns() // 1_000_000))
     except ClusterError as error:

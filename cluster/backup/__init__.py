@@ -10,6 +10,7 @@ Each entry imports only from those above it.
     keys/         the key file, the recovery key and encryption
     storage/      where the files are: a directory, a tar stream or S3
     locations.py  chooses the storage for a path or URL
+    same_disk.py  keeps a backup off the file system of the data
     format/       the manifest, and the data and index files
     nodes/        the requests to the nodes
     writer/       compares a backup with its cluster, and updates it: in a run, or continuously

@@ -1,14 +1,11 @@
 """Chooses the storage backend for a backup's location: a path or ``s3://BUCKET/PREFIX``."""
 
 import re
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.storage.backends import BackupError, DirectoryStorage, Storage
-from cluster.directory import ClusterDirectory
-from kvnode.runtime.paths import exists
 
 #: Where a backup is: a storage backend, a directory, or a string with a path or an S3 URL.
 Location = Storage | Path | str
@@ -23,33 +20,13 @@ def is_url(location: str) -> bool:
     return _URL_PATTERN.fullmatch(location) is not None
 
 
-def describe_remote_looking(location: str) -> str:
-    """Return a warning if a location that looks remote is a local directory, or else ""."""
-    if is_url(location) or not _REMOTE_LOOKING_PATTERN.match(location):
-        return ""
-    return (
-        f"{location} is a directory on this machine. For a bucket, pass s3://BUCKET/PREFIX; for "
-        f"the directory, ./{location} avoids this warning"
-    )
-
-
-def describe_shared_disk(location: str, var: ClusterDirectory) -> str:
-    """Return a warning if a backup is on the file system of a local node's data, or else ""."""
-    # Whoever uses the location reports that it cannot be accessed.
-    with suppress(OSError):
-        if is_url(location) or var.is_remote:
-            return ""
-        own = [*map(var.node_directory, var.node_names())] or [var.root]
-        if _device_of(Path(location)) in map(_device_of, own):
-            return (
-                f"the backup {location} is on the same file system as the data, so both would be "
-                "lost together. Use another disk, a share or s3://BUCKET/PREFIX"
-            )
-    return ""
-
-
-def _device_of(path: Path) -> int:
-    return next(filter(exists, (path, *path.absolute().parents))).stat().st_dev
+def reject_remote_looking(location: str) -> None:
+    """Raise BackupError for a directory that its operator probably takes for another machine."""
+    if not is_url(location) and _REMOTE_LOOKING_PATTERN.match(location):
+        raise BackupError(
+            f"{location} would be a directory on this machine. For a bucket, pass "
+            f"s3://BUCKET/PREFIX; for the directory, pass ./{location}."
+        )
 
 
 def parse_s3_url(location: str) -> tuple[str, str]:

@@ -4,18 +4,22 @@ import secrets
 import time
 from collections.abc import Callable
 from math import inf
+from pathlib import Path
 from typing import Final
 
 from cluster.backup.format.manifest import Manifest
 from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.locations import storage_at
 from cluster.backup.nodes.records import record_backup
-from cluster.backup.storage.backends import LAYER_DIRECTORY_SUFFIX
+from cluster.backup.same_disk import describe_shared_disk
+from cluster.backup.storage.backends import LAYER_DIRECTORY_SUFFIX, MANIFEST_FILE, Storage
 from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.backup.writer.follow_loop import CleanUpFailed, Outcome
 from cluster.backup.writer.follow_process import KeyFile, follow_until_signal
 from cluster.backup.writer.following import Follower, Update
+from cluster.backup.writer.lineage import WrongTarget
 from cluster.backup.writer.running import now_ms
+from cluster.backup.writer.target import has_layer_files
 from cluster.commands.backup_damage import describe_healing, tell_cluster
 from cluster.commands.backup_keys import (
     describe_encryption,
@@ -33,6 +37,7 @@ from cluster.errors import CommandError
 from cluster.local.writer_id import read_writer_id
 from cluster.terminal import print_json, print_stderr
 from kvnode.errors import ConfigError
+from kvnode.runtime.paths import exists
 from kvnode.views import routes
 from kvnode.views.formatting import format_count
 
@@ -56,7 +61,7 @@ def follow_cluster(
     _ = call.cluster.file, storage_at(target)
     warn_if_recovery_key(key_file.keys)
     follower = Follower(
-        lambda: storage_at(target, key_file.keys),
+        lambda: _open_target(call, target, key_file.keys),
         now_ms,
         secrets.token_bytes,
         plaintext_intended=plaintext,
@@ -66,6 +71,15 @@ def follow_cluster(
     report = _Reporter(call, target, follower).report
     if not follow_until_signal(follower, call.cluster, key_file, interval_s, report):
         print_stderr(f"stele: the last update of {target} failed, so it may lack recent changes.")
+
+
+def _open_target(call: Invocation, target: str, keys: BackupKeys) -> Storage:
+    """Apply rules 1 and 2 of ``cluster.backup.same_disk``. Raises WrongTarget or OSError."""
+    storage = storage_at(target, keys)
+    problem = call.cluster.is_secure and describe_shared_disk(target, call.var)
+    if problem and not (exists(Path(target, MANIFEST_FILE)) or has_layer_files(storage)):
+        raise WrongTarget(f"{problem}.")
+    return storage
 
 
 def unfollow_cluster(call: Invocation) -> None:

@@ -5,7 +5,7 @@ import time
 
 from cluster.admin import api
 from cluster.backup.format.manifest import Manifest
-from cluster.backup.locations import describe_remote_looking, describe_shared_disk
+from cluster.backup.same_disk import describe_shared_disk
 from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.commands.options import Invocation
 from cluster.commands.restore_helm import advise_on_saving
@@ -21,11 +21,6 @@ def warn_of_retained_copies(result: CleanUpResult) -> None:
     if result.retained_copies.problems and result.replaced_recipients is not None:
         state = "have the earlier keys" if result.replaced_recipients else "are not encrypted"
         print_stderr(f"stele: any such copies from before this run {state}.")
-
-
-def warn_if_remote_looking(target: str) -> None:
-    if warning := describe_remote_looking(target):
-        print_stderr(f"stele: {warning}.")
 
 
 def describe_risks(call: Invocation, target: str, manifest: Manifest) -> list[str]:

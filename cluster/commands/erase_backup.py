@@ -1,11 +1,13 @@
 """The option ``--backup`` of ``stele erase``, which removes erased content from a backup."""
 
+import shlex
 from collections.abc import Iterable
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
+from cluster.backup.format.manifest import read_manifest
 from cluster.backup.format.scope import ErasedItem
 from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.locations import is_url, storage_at
@@ -14,7 +16,11 @@ from cluster.backup.writer.running import run_backup_after_erasure
 from cluster.backup.writer.taking import record_backup_run
 from cluster.backup.writer.target import check_is_backup_of
 from cluster.commands.backup import restore_advice, warn_of_loss
-from cluster.commands.backup_keys import describe_key_change, warn_of_key_accidents
+from cluster.commands.backup_keys import (
+    describe_key_change,
+    warn_if_recovery_key,
+    warn_of_dropped_recipients,
+)
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError, UsageError, explain_write_errors
 from cluster.terminal import print_stderr
@@ -35,7 +41,16 @@ def check_backup_target(cluster: Cluster, target: str, keys: BackupKeys) -> None
         )
     storage = storage_at(target, keys)
     with explain_write_errors(storage, "nothing was erased"):
-        check_is_backup_of(storage, cluster.send_to_any(routes.BACKUP_INFO()))
+        check_is_backup_of(storage, info := cluster.send_to_any(routes.BACKUP_INFO()))
+        # The update also copies new documents.
+        if keys or ((manifest := read_manifest(storage)) and manifest.plaintext_intended):
+            return
+    if info.secure or info.knows_an_encrypted_backup:
+        raise UsageError(
+            f"nothing was erased, because new documents would reach {target} unencrypted. Pass a "
+            f"key file to --backup-key, or first run `stele backup {shlex.quote(target)} "
+            "--plaintext`."
+        )
 
 
 def erase_from_backup(
@@ -55,7 +70,8 @@ def erase_from_backup(
         return BackupErasure(target, [f"{problem}. Then repeat this command."])
     record_backup_run(cluster, run, print_stderr)
     warn_of_loss(run.verdict, restore_advice(call, target))
-    warn_of_key_accidents(run, target, keys)
+    warn_of_dropped_recipients(run.manifest, target)
+    warn_if_recovery_key(keys)
     if change := describe_key_change(run.clean_up, run.manifest):
         print_stderr("\n".join([f"{target} has other keys than before:", *change]))
     return replace(erasure, target=target)

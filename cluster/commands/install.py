@@ -15,7 +15,7 @@ import typer
 from cluster.commands.backup_interval import IntervalOption
 from cluster.commands.install_first import FirstHost, Once
 from cluster.commands.install_joined import JoinedHost
-from cluster.commands.options import Reporter
+from cluster.commands.options import AllowSameDiskOption, Reporter
 from cluster.commands.serve_backup import parse_target
 from cluster.commands.service import DATA_DIRECTORY, DEFAULT_NODE_FILE
 from cluster.directory import ClusterDirectory
@@ -103,6 +103,7 @@ def install(
         Path | None, typer.Option(metavar="FILE", help="As for `stele serve`.")
     ] = None,
     interval_s: IntervalOption = None,
+    allows_same_disk: AllowSameDiskOption = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Run the checks, and only show the changes.")
     ] = False,
@@ -123,9 +124,8 @@ def install(
     # The service must be able to read what root creates. Secrets get their own modes.
     os.umask(0o022)
     program = program or own_program()
-    once = Once(
-        parse_certificate_names(name or ()), key_file, ca_key_file, advertise, alone, take_over
-    )
+    names = parse_certificate_names(name or ())
+    once = Once(names, key_file, ca_key_file, advertise, alone, take_over, allows_same_disk)
     kept: dict[str, Any] = {
         "backup": backup,
         "port": port,

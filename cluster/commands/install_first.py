@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.backup.locations import is_url
+from cluster.backup.same_disk import require_other_disk
 from cluster.commands import units
 from cluster.commands.backup_interval import interval_options
 from cluster.directory import ClusterDirectory
@@ -39,6 +40,7 @@ class Once(NamedTuple):
     advertise: str | None
     alone: bool
     take_over: bool
+    allows_same_disk: bool
 
     @property
     def is_restore(self) -> bool:
@@ -61,7 +63,7 @@ class FirstHost:
     def plan(self) -> Iterator[Change]:
         """Run the checks, and yield the changes. Raises CommandError."""
         served, old, once = self._served, self._old, self._once
-        if served.backup is None and (once.is_restore or once.take_over):
+        if served.backup is None and (once.is_restore or once.take_over or once.allows_same_disk):
             raise UsageError("this host has no backup. Pass --backup TARGET.")
         own = checks.read_own_settings(self.cluster)
         is_started = old is not None and service.is_started()
@@ -73,6 +75,8 @@ class FirstHost:
         # An upgrade needs no target, which may be down.
         if served.backup and (is_new or (old and old.backup != served.backup)):
             manifest = checks.check_backup(served, own, once.key_file, once.ca_key_file)
+            if not (manifest or once.allows_same_disk):
+                require_other_disk(served.backup, ClusterDirectory(self.cluster))
             if own and old and old.backup not in (None, served.backup):
                 self._require_take_over(old, is_moved_copy=manifest is not None)
             if not is_url(served.backup):
@@ -82,7 +86,7 @@ class FirstHost:
                     yield from changes.restored_backup(path, empty, alone=once.alone)
                 elif not service_can_access(path, os.W_OK):
                     yield from changes.service_directory(path)
-        if is_new or (old and old.config != served.config):
+        if is_new or once.allows_same_disk or (old and old.config != served.config):
             summary = f"{'restore' if once.key_file else 'prepare'} {self.cluster}"
             yield Change(summary, partial(self._prepare, is_started=is_started))
         yield from self._start()
@@ -99,7 +103,7 @@ class FirstHost:
         values = {"--backup": self._served.backup, "--advertise": once.advertise}
         words = ["serve", str(self.cluster), "--secure", "--prepare-only", *_options(self._served)]
         words += [f"{option}={value}" for option, value in values.items() if value]
-        words += ["--alone"] * once.alone
+        words += ["--alone"] * once.alone + ["--allow-same-disk"] * once.allows_same_disk
         files = {"--backup-key": once.key_file, "--ca-key": once.ca_key_file}
         keys = {option: file for option, file in files.items() if file}
         if is_started:

@@ -6,14 +6,15 @@ from pathlib import Path
 import typer
 
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, read_keys
-from cluster.backup.locations import describe_remote_looking, is_url, parse_s3_url
+from cluster.backup.locations import is_url, parse_s3_url, reject_remote_looking
 from cluster.backup.restore.decision import Wishes
 from cluster.backup.restore.start import Restoration, start
+from cluster.backup.same_disk import allow_same_disk
 from cluster.commands.backup import describe_completeness, warn_if_incomplete
 from cluster.commands.options import BACKUP_KEY_VARIABLE, Invocation, OutputFormat
 from cluster.commands.serve_host import DirectoryHost
 from cluster.directory import ClusterDirectory
-from cluster.errors import EXIT_DEGRADED, UsageError
+from cluster.errors import EXIT_DEGRADED, UsageError, explain_write_errors
 from cluster.local import processes
 from cluster.local.foreground import ServeOptions
 from cluster.local.writer_id import generate_writer_id, read_writer_id, save_writer_id
@@ -36,8 +37,7 @@ def parse_target(target: str, directory: Path) -> str:
             f"the backup {target} and {directory} overlap, so they would be lost together. Pass a "
             "directory on another disk to --backup, or s3://BUCKET/PREFIX."
         )
-    if warning := describe_remote_looking(target):
-        print_stderr(f"stele: {warning}.")
+    reject_remote_looking(target)
     return str(Path(target).absolute())
 
 
@@ -62,18 +62,29 @@ def prepare(
     host = DirectoryHost(var, options, _read_given_keys(var, key_file), ca_key_file)
     # JSON mode sends the progress to standard error, and leaves standard output to the result.
     call = Invocation(var.root, OutputFormat.JSON)
+    if had_data := host.has_data:
+        _record_consent(var, options, target)
     if var.has_grown and host.has_data:
         # The first of several hosts is never compared with the backup.
         host.open_cluster()
     elif restoration := start(host, target, wishes, call):
         _print_restoration(call, restoration)
         _finish_restore(host, restoration, wishes)
+    if not had_data:
+        # A start that is rejected leaves no directory behind.
+        _record_consent(var, options, target)
     if not var.has_grown:
         try:
             save_writer_id(var, read_writer_id(var) or generate_writer_id())
         except OSError as error:
             print_stderr(f"stele: the backup cannot recognise this host after a rollback: {error}")
     return host.node
+
+
+def _record_consent(var: ClusterDirectory, options: ServeOptions, target: str) -> None:
+    if options.allows_same_disk:
+        with explain_write_errors(target, "fix that, or omit --allow-same-disk"):
+            allow_same_disk(target, var)
 
 
 def _print_restoration(call: Invocation, restoration: Restoration) -> None:

@@ -8,10 +8,11 @@ from cluster.admin.cluster import Cluster
 from cluster.backup.format.manifest import Manifest
 from cluster.backup.keys.key_file import BackupKeys, merge_keys, parse_keys
 from cluster.backup.keys.recovery_key import install_keys
-from cluster.backup.locations import describe_shared_disk, storage_at
+from cluster.backup.locations import storage_at
 from cluster.backup.restore import evidence, startup
 from cluster.backup.restore.decision import Directory
 from cluster.backup.restore.start import UNREACHABLE_ADVICE
+from cluster.backup.same_disk import describe_shared_disk, require_other_disk
 from cluster.backup.storage.backends import Storage
 from cluster.backup.writer.running import now_ms
 from cluster.commands import serve_peers
@@ -100,6 +101,9 @@ class DirectoryHost:
     def create_cluster(self, storage: Storage) -> None:
         if self._ca_key_file:
             raise UsageError(f"{storage} has no backup to restore. Check the location.")
+        # With a key, the next check reports that the backup is missing.
+        if self._options.secure and not (self._options.allows_same_disk or storage.keys):
+            require_other_disk(str(storage), self._var)
         with explain_write_errors(storage, UNREACHABLE_ADVICE):
             startup.require_new_target(storage)
         self.node = foreground.prepare(self._var, self._options, print_stderr)
@@ -183,5 +187,6 @@ class DirectoryHost:
             print_stderr(f"stele: the backup's key files are not up to date: {error}")
 
     def _warn_of_shared_disk(self, storage: Storage) -> None:
-        if warning := describe_shared_disk(str(storage), self._var):
+        is_accepted = self._options.allows_same_disk or self._options.is_rehearsal
+        if not is_accepted and (warning := describe_shared_disk(str(storage), self._var)):
             print_stderr(f"stele: {warning}.")

@@ -60,7 +60,8 @@ def reject_installations(setting: Setting) -> None:
     expect_no_change(host, f"{_INSTALLER} {new} --dry-run", "run useradd", fails=False)
     expect_no_change(host, _listening(8081, f"{_INSTALLER} {new}"), "cannot listen on port 8081")
     # The other cases save the time for unpacking.
-    host.run(f"{_INSTALLER} /opt/stele; {_PROGRAM} serve other --secure --backup b --prepare-only")
+    other = "serve other --secure --backup b --allow-same-disk --prepare-only"
+    host.run(f"{_INSTALLER} /opt/stele; {_PROGRAM} {other}")
     bucket = "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b AWS_ENDPOINT_URL=http://10.0.0.99:9000"
     other_ca = "--backup-key recovery.key --ca-key other/cluster.credentials/ca.key"
     for command, message in (
@@ -69,6 +70,7 @@ def reject_installations(setting: Setting) -> None:
         (f"{_PROGRAM} {restore} {other_ca}", "belongs to another cluster"),
         (f"{_PROGRAM} {new} --backup-key recovery.key", "has no backup"),
         (f"{_PROGRAM} install --backup /mnt/unmounted/stele", "is mounted"),
+        (f"{_PROGRAM} install --backup /srv/stele", "same file system"),
         (f"{bucket} {_PROGRAM} install --backup s3://backups/stele", "s3://backups/stele"),
         (_without("/usr/sbin/useradd", f"{_PROGRAM} {new}"), "apt install passwd"),
         (f"runuser -u nobody -- {_PROGRAM} {new}", "only root"),

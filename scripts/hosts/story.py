@@ -116,7 +116,7 @@ class Story:
         self._stele("tenant limit shop --requests-per-s 100000")
         (self._hosts.office / "person.txt").write_text(_PERSONAL_TEXT)
         self._stele(f"put --tenant shop --key person --subject {_SUBJECT} person.txt")
-        advice = self._doctor("no-backup")["no-backup"].replace("DIRECTORY", "backup")
+        advice = self._doctor("no-backup")["no-backup"].replace("DIRECTORY", "./backup")
         self._follow(advice)
         self._doctor()
         # The second backup has every acknowledged write, so the restore can be checked exactly.

@@ -170,7 +170,7 @@ class _Site:
         return f"s3://backups/{name}" if self._s3 else str(self._root / name)
 
     def _serve(self, *options: str) -> None:
-        self._host.serve("--backup", self._target, *options)
+        self._host.serve("--backup", self._target, "--allow-same-disk", *options)
 
     def _serve_without_alarm(self) -> None:
         self._serve()

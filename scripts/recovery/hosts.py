@@ -76,7 +76,8 @@ class Hosts(LocalCluster):
         self.launch_follower(target)
 
     def launch_follower(self, target: str) -> None:
-        follow = self.command("backup", target, "--follow", f"--interval={_INTERVAL_S}")
+        options = "--follow", f"--interval={_INTERVAL_S}", "--allow-same-disk"
+        follow = self.command("backup", target, *options)
         self.launch("follower", follow)
 
     def new_token(self, tenant: str) -> str:
@@ -139,4 +140,5 @@ class ServedHost(Hosts):
         self.use_credentials()
 
     def start_following(self, target: str, recovery_key: Path | None) -> None:
-        self.serve("--backup", target, *([f"--backup-key={recovery_key}"] if recovery_key else []))
+        key = [f"--backup-key={recovery_key}"] if recovery_key else []
+        self.serve("--backup", target, "--allow-same-disk", *key)

@@ -111,7 +111,8 @@ class MeasuredHost(ServedHost):
     def follow(self, interval_s: float) -> None:
         """Start the follower, and wait for its first copy."""
         self._samples.touch()
-        arguments = "backup", str(self.backup), "--follow", f"--interval={interval_s}"
+        options = "--follow", f"--interval={interval_s}", "--allow-same-disk"
+        arguments = "backup", str(self.backup), *options
         self.launch("follower", self.command(str(self._samples), *arguments, module=probe.__name__))
         self.wait_caught_up()
 

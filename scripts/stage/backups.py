@@ -29,7 +29,8 @@ def running_follower(cluster: LocalCluster) -> Iterator[Callable[[], None]]:
     key.parent.mkdir()
     add_key(key)
     backup = str(cluster.directory.resolve() / "backup"), f"--backup-key={key.resolve()}"
-    command = cluster.command("backup", *backup, "--follow", f"--interval={_INTERVAL_S}")
+    options = "--follow", f"--interval={_INTERVAL_S}", "--allow-same-disk"
+    command = cluster.command("backup", *backup, *options)
 
     def is_followed(since_s: float) -> bool:
         expect(follower.poll() is None, f"the follower keeps running; see {log}")

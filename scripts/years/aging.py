@@ -78,7 +78,8 @@ class AgingHost:
         return Client(self._host.http_urls, token=self._token, ca=self._authority)
 
     def _boot(self) -> None:
-        self._host.serve("--no-token", "--backup", str(self._target), "--interval=0.3")
+        backup = "--backup", str(self._target), "--allow-same-disk"
+        self._host.serve("--no-token", *backup, "--interval=0.3")
 
     def reboot(self, *, is_clean: bool) -> None:
         node = self._host.processes["node"]

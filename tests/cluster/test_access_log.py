@@ -155,7 +155,7 @@ def test_the_command_finds_everybody_who_has_touched_a_subject_after_its_erasure
     assert stage.admin("GET", f"/ui/documents/{shown}?tenant=shop")[0] == 200
     stage.api("DELETE", f"/documents/{deleted}")
     hosts.stele("recover", deleted, *shop)
-    hosts.stele("backup", "backup")
+    hosts.stele("backup", "./backup")
     hosts.stele("restore", "backup")
     hosts.stele("get", "--key", "anns-key", *shop)
     hosts.stele("erase", "--key", "anns-key", "--yes", *shop)

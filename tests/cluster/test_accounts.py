@@ -76,7 +76,7 @@ def test_export_selects_a_subject_or_a_tenant_and_reports_what_it_may_lack(secur
         bank.create("bob alone", subjects=["bob"], how=stele.How("all"))
         default.create("of the default tenant", subjects=["ann"], how=stele.How("all"))
     anns, selection = [document.content for document in many], ("--subject=ann", "--tenant=bank")
-    secure.stele("backup", "saved")
+    secure.stele("backup", "./saved", "--plaintext", "--allow-same-disk")
     for source in ((), ("--from", "saved")):
         assert exported(secure, *selection, *source)[0] == anns
         assert exported(secure, "--subject=ann", *source)[0] == ["of the default tenant"]

@@ -244,7 +244,9 @@ def test_document_that_is_too_large_is_accepted_after_the_advice_in_the_error(op
 
 
 def test_missing_backup_is_taken(secure):
-    secure.follow(secure.wait_for("no known complete backup")[0], DIRECTORY="backup")
+    secure.stele("backup", "new-key", str(secure.var.backup_key_file))
+    target = "./backup --allow-same-disk"
+    secure.follow(secure.wait_for("no known complete backup")[0], DIRECTORY=target)
     secure.wait_until_solved("no-backup")
 
 
@@ -253,11 +255,10 @@ def test_backup_hosts_file_is_replaced_before_and_after_it_expires(secure):
     copy = secure.directory / "elsewhere" / "backup.stele"
 
     def back_up(exit_code=0):
-        return secure.stele("backup", "nightly", cluster=str(copy), exit_code=exit_code)
+        return secure.stele("backup", "./nightly", cluster=str(copy), exit_code=exit_code)
 
     secure.backdate(original, copy, days_left=5)
-    if secure.var.backup_key_file.exists():
-        shutil.copy(secure.var.backup_key_file, copy.parent)
+    secure.stele("backup", "new-key", str(copy.with_name("backup.key")))
     assert "expires in 5 days" in back_up()
     metrics = secure.stele("token", "new", "metrics", "--allow=metrics", "-o", "json")
     assert 'stele_expiring_operator_file_seconds{client="127.' in scrape(secure, metrics)
@@ -345,7 +346,7 @@ def test_corrupt_only_copies_are_restored_or_given_up(tmp_path):
     with closing(LocalOperator(tmp_path, nodes=1, config=config)) as operator:
         operator.start_all()
         saved = [operator.stele("put", content=b"saved").split()[0] for _ in range(2)]
-        operator.stele("backup", "backup")
+        operator.stele("backup", "./backup")
         unsaved = operator.stele("put", content=b"unsaved").split()[0]
         operator.stele("down")
         directory, changes = operator.var.node_directory("a1"), {}

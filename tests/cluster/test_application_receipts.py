@@ -29,7 +29,7 @@ def test_receipts_are_replayed_in_a_restored_cluster_and_its_backup(make_cluster
         for name in ("ann", "bob"):
             shop.create("to be erased", key=name, subjects=[name])
         single, receipts = shop.create("to be erased"), []
-        old.stele("backup", str(backup))
+        old.stele("backup", str(backup), "--plaintext", "--allow-same-disk")
         assert search(old.var.root, traces)
         assert search(backup, traces)
         ann, bob = (msgspec.to_builtins(shop.erase_subject(name)) for name in ("ann", "bob"))

@@ -51,12 +51,12 @@ def findings(hosts):
 def test_plaintext_backup_is_encrypted_by_its_next_run(hosts, tmp_path):
     backup, key = tmp_path / "backup", hosts.prod / "backup.key"
     hidden = key.rename(tmp_path / "hidden.key")
-    hosts.stele("backup", "backup")
+    assert "pass --plaintext" in fails(hosts, "backup", "./backup")
+    hosts.stele("backup", "./backup", "--plaintext")
     hidden.rename(key)
     assert [path.name for path in sorted(backup.glob("*/*"))] == ["000.index", "000.jsonl.zst"]
-    assert "backup-unencrypted" in findings(hosts)
     hosts.stele("put", content=b"second")
-    assert "are now encrypted to age1" in " ".join(hosts.stele("backup", "backup").split())
+    assert "are now encrypted to age1" in " ".join(hosts.stele("backup", "./backup").split())
     assert "backup-unencrypted" not in findings(hosts)
     content = decrypted_by_age(backup, hosts.prod / "backup.key")
     assert (content.count(b'"first"'), content.count(b'"second"')) == (1, 1)
@@ -66,7 +66,7 @@ def test_commands_need_the_key_and_work_with_it(hosts, tmp_path):
     backup, key, offline = tmp_path / "backup", hosts.prod / "backup.key", tmp_path / "offline.key"
     assert key.stat().st_mode & 0o777 == 0o600
     hosts.stele("put", "--subject", "bob", "--key", "bob", content=b"about bob")
-    hosts.stele("backup", "backup")
+    hosts.stele("backup", "./backup")
     shutil.copytree(backup, tmp_path / "copy")
     subprocess.run(["age-keygen", "-o", offline], capture_output=True, check=True)
 
@@ -82,7 +82,7 @@ def test_commands_need_the_key_and_work_with_it(hosts, tmp_path):
         assert "has no matching private key" in fails(
             hosts, *words.split(), "--backup-key", offline
         )
-    assert "cannot read the backup key" in fails(hosts, "backup", "new", "--backup-key", key)
+    assert "cannot read the backup key" in fails(hosts, "backup", "./new", "--backup-key", key)
     assert not any((tmp_path / name).exists() for name in ("new", "all.jsonl"))
     assert (stored_files(backup), hosts.stele("get", "--key", "bob")) == (before, "about bob")
     assert "nothing was decrypted" in hosts.stele("backup", "verify", "backup")
@@ -97,7 +97,7 @@ def test_commands_need_the_key_and_work_with_it(hosts, tmp_path):
     hosts.stele("backup", "new-key", str(key))
     public = subprocess.check_output(["age-keygen", "-y", offline], text=True)
     key.write_text(f"{key.read_text()}# recipient: {public}")
-    assert "no longer to" in hosts.stele("backup", "backup")
+    assert "no longer to" in hosts.stele("backup", "./backup")
     assert b'"first"' in decrypted_by_age(backup, offline) == decrypted_by_age(backup, key)
     with pytest.raises(subprocess.CalledProcessError):
         decrypted_by_age(backup, first_key)

@@ -179,7 +179,7 @@ def test_after_a_rotation_no_current_key_opens_a_snapshot_from_before_a_take(
     cluster.stop("a1")
     cluster.restore_all_nodes()
     assert call("GET", f"{url}/{ids[kept]}?r=all").json["content"] == kept
-    cluster.stele("backup", "backup")
+    cluster.stele("backup", "./backup")
     for key in (keys, old_list):
         secret = key.read_text().strip()
         traces = {"hex": secret.encode(), "raw": bytes.fromhex(secret)}

@@ -32,7 +32,7 @@ ARGUMENTS = {
     **dict.fromkeys(("token new", "token revoke"), "shop"),
     "access-log": "--hash --key kept",
     "add": "a3=127.0.1.4,region=a --no-wait",
-    "backup": "new-backup",
+    "backup": "./new-backup",
     "config set": "log.documents_per_s 5",
     "config unset": "log.documents_per_s",
     "edge config": "--listen 127.0.0.1:8080 --certificate edge.pem",
@@ -103,7 +103,7 @@ def hosts(tmp_path_factory):
         hosts.wait_ready()
         hosts.stele("put", "--key", "kept", content=b"text")
         wait_until(lambda: run(hosts, "prod", "owners")[0] == 0)
-        hosts.stele("backup", "backup")
+        hosts.stele("backup", "./backup")
         hosts.stele("token", "new", "renewed", "--file", str(root / "token"))
         (root / "documents.jsonl").write_text('{"content": "text"}\n')
         (root / "node-keys").touch(0o600)

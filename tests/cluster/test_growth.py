@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("gr
 
 HOST, NEW_HOST = "127.0.1.1", "127.0.1.9"
 ADD = ("add", f"a1={HOST}", f"a2={HOST}", f"a3={HOST}")
-SERVE = ("--secure", "--no-token", "--backup", "backup")
+SERVE = ("--secure", "--no-token", "--backup", "backup", "--allow-same-disk")
 SAVED = ("--backup-key", "recovery.key", "--ca-key", "ca.key")
 #: Each phase of a rebalancing outlasts the request timeout.
 QUICK = """

@@ -62,7 +62,7 @@ def test_older_cluster_is_rejected_while_it_runs_and_starts_intact_once_stopped(
     pids = cluster.running()
     for command in ("restart --all", "restart a1", "restart --at-once a1 a2", "up", "status"):
         assert REMEDY in error_of(cluster, *command.split()), command
-    for command in ("backup backup", "upgrade finalize", f"get {deleted}"):
+    for command in ("backup ./backup", "upgrade finalize", f"get {deleted}"):
         assert REMEDY in error_of(cluster, *command.split()), command
     assert cluster.running() == pids
 

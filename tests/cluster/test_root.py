@@ -43,7 +43,11 @@ ARGUMENTS = {
     "add": ("a2=127.0.0.1 --no-wait",),
     "audit": ("{var}/nodes/a1",),
     "backup": (
-        *("own-backup", "{backup}", "verify {backup} --backup-key recovery.key"),
+        *(
+            "./own-backup --allow-same-disk",
+            "{backup}",
+            "verify {backup} --backup-key recovery.key",
+        ),
         *("new-key {var}/backup.key", "recovery-key saved.key"),
     ),
     "cluster new": ("prod --like {var} --same-ca --node a1=127.0.0.1",),
@@ -203,7 +207,7 @@ def host():
             for line in (
                 "put --key kept",
                 f"backup new-key {host.var}/backup.key",
-                f"backup {host.backup}",
+                f"backup {host.backup} --allow-same-disk",
             ):
                 words = [*STELE, "--cluster", host.var, *line.split()]
                 subprocess.run(

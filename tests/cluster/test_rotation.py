@@ -262,7 +262,7 @@ def test_local_cluster_rotates_with_its_load_balancer_and_restores_without_old_t
             cluster.stele("rotate", "finish", "--force")
             shop.redeploy(shop.token)
             assert shop.create(address, forged[-1])[0] == 401
-    cluster.stele("backup", backup := str(tmp_path / "backup"))
+    cluster.stele("backup", backup := str(tmp_path / "backup"), "--plaintext", "--allow-same-disk")
     cluster.stele("down")
 
     for like in (cluster.var.root, stale):

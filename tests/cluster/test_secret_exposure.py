@@ -380,7 +380,7 @@ def test_commands(stage):
 def test_operator_with_all_files_finds_documents_but_no_secret(stage):
     """The search decrypts every row, and covers node files, logs and backups."""
     hosts = stage.hosts
-    hosts.stele("backup", "backup")
+    hosts.stele("backup", "./backup")
     found = {path.relative_to(hosts.root).parts[0] for path, _ in search(hosts.root, {"": CONTROL})}
     assert found == {"disks", "backup"}
     # The search does open the secrets' rows, and the backup has none of them.
@@ -417,7 +417,7 @@ def test_tickets_still_work_once_and_no_restore_revives_them(stage):
     waiting, withdrawn = stage.create("shop"), stage.create("shop")
     stage.api("shop", "POST", "/secrets/withdraw", {"handle": withdrawn.handle})
     assert CONTENT in stage.take(early).body
-    hosts.stele("backup", "backup")
+    hosts.stele("backup", "./backup")
     assert read_manifest(hosts.root / "backup").record_version == 4
     assert CONTENT in stage.take(late).body
     assert [stage.take(secret).status for secret in stage.secrets] == [410, 410]

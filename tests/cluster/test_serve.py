@@ -87,7 +87,7 @@ def test_node_is_one_small_process_on_which_the_other_commands_work(served):
     assert json.loads(served.stele("erase", "--subject", "ann", "-o", "json"))["complete"]
     assert "erasure.ordered" in served.stele("logs")
     assert "erasure.ordered" in served.errors
-    served.stele("backup", "backup")
+    served.stele("backup", "./backup")
 
     # Neither command may hand the node to a supervisor, which would undo Ctrl-C.
     assert "a1 ready" in served.stele("restart", "--all")

@@ -44,7 +44,7 @@ def survivors(tmp_path_factory):
         host.stele("put", "--tenant", "shop", "--key", "early", content=b"early")
         host.stele("put", "--key", "erased", "--subject", "ann", content=b"erased")
         assert host.stop() == 0
-        banner = host.start(*BACKUP, "--secure", "--no-token")
+        banner = host.start(*BACKUP, "--secure", "--no-token", "--allow-same-disk")
         assert f"{root}/var/recovery.key" in banner
         assert "TOKEN=$(" in banner
         host.stele("erase", "--subject", "ann")

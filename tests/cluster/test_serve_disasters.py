@@ -7,8 +7,9 @@ import signal
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
-from cluster.backup.format.manifest import read_manifest
+from cluster.backup.format.manifest import read_manifest, write_manifest
 from cluster.backup.restore import takeover
 from cluster.directory import ClusterDirectory
 from cluster.local import foreground
@@ -22,6 +23,7 @@ from tests.support.layered_backups import flip_bit
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("serve disasters")]
 
 BACKUP = ("--backup", "backup")
+NEW = ("--backup", "new", "--allow-same-disk")
 RESTORE = (*BACKUP, "--backup-key", "recovery.key")
 
 
@@ -34,7 +36,7 @@ def history(tmp_path_factory):
     """A stopped host, its backup and keys, and a snapshot from before an erasure."""
     root = tmp_path_factory.mktemp("history")
     with closing(Served(root, f"{PATIENT}[replication]\npartitions = 4\n")) as host:
-        host.start(*BACKUP, "--secure", "--no-token")
+        host.start(*BACKUP, "--secure", "--no-token", "--allow-same-disk")
         host.stele("put", "--key", "erased", "--subject", "ann", content=b"erased")
         host.stele("put", "--key", "early", content=b"early")
         assert host.stop() == 0
@@ -157,7 +159,7 @@ def test_heir_keeps_the_saved_ca_and_the_old_host_stays_stopped(host):
         assert "--as-is" in host.stele("serve", "old", *options, exit_code=2)
     prepare(host, "old", "--as-is")
     prepare(host, "old", *BACKUP)
-    host.start("old", "--backup", "new", "--take-over")
+    host.start("old", *NEW, "--take-over")
     assert read_manifest(host.root / "new").documents == 2
 
 
@@ -203,7 +205,7 @@ def test_only_a_rehearsal_runs_beside_a_live_host(host, monkeypatch, tmp_path):
     host.start(*again)
     assert "was not tested" in host.errors
     assert host.stop() == 0
-    prepare(host, "--backup", "new", "--as-is")
+    prepare(host, *NEW, "--as-is")
     # The refused directory counts as empty.
     assert "is prepared" in host.stele(*trial, "--rehearse", "--prepare-only")
 
@@ -231,7 +233,7 @@ def test_start_that_met_a_live_host_stays_refused_until_it_is_confirmed(
 
 def test_host_keeps_its_documents_if_it_starts_with_the_backup_that_it_left(host):
     roll_back(host)
-    host.start("--backup", "new", "--as-is", "--take-over")
+    host.start(*NEW, "--as-is", "--take-over")
     assert host.stop() == 0
     host.spawn(*BACKUP)
     wait_until(lambda: "follower.warned" in host.errors, WITHIN_S)
@@ -256,7 +258,7 @@ def test_salvage_of_a_rolled_back_host_keeps_the_erased_person_away(host):
     salvaged = host.stele("serve", *BACKUP, "--salvage", exit_code=1)
     assert "withheld" in salvaged
     assert "complete" not in salvaged
-    host.start("--backup", "new")
+    host.start(*NEW)
     host.stele("get", "--key", "erased", exit_code=1)
     result = host.stele("restore", "backup", "--salvage", "-o", "json", exit_code=1)
     assert '"complete_to_ms": 0' in result
@@ -273,13 +275,46 @@ def test_verification_judges_the_recovery_key_as_a_restore_does(host):
     assert "is mistyped" in host.stele(*verify, "recovery.key", exit_code=1)
 
 
-def test_backup_that_would_be_lost_with_its_host_is_reported(host):
-    host.start("--backup", "s3:backups", "--take-over")
-    assert "s3://BUCKET/PREFIX" in host.errors
+def test_backup_that_would_be_lost_with_its_host_is_rejected(host):
+    assert "s3://BUCKET/PREFIX" in host.stele("serve", "--backup", "s3:backups", exit_code=2)
+    new_host = "serve", "new", "--secure", "--backup", "mountpoint"
+    assert "same file system" in host.stele(*new_host, exit_code=2)
+    host.start(*BACKUP)
+    for options in ((), ("--follow", "--take-over")):
+        assert "same file system" in host.stele("backup", "./nightly", *options, exit_code=2)
+    assert not {"new", "mountpoint", "nightly"} & {path.name for path in host.root.iterdir()}
     (host.root / "var/recovery.key").unlink()
-    result = host.stele("backup", "nightly")
-    assert "same file system" in result
+    result = host.stele("backup", "./nightly", "--allow-same-disk")
+    assert "same file system" not in result + host.stele("backup", "nightly")
     assert "recovery key" in result
+
+
+def test_existing_backup_on_the_data_disk_is_followed_but_fails_the_doctor(host):
+    """Release 0.9.0 started such backups, and its hosts must start after their upgrade."""
+    (host.root / "backup/.allow-same-disk").unlink()
+    host.start(*BACKUP)
+    assert "not up to date" not in host.errors
+    assert "[backup-same-disk]" in host.stele("doctor", exit_code=1)
+    host.stele("backup", "backup", "--allow-same-disk")
+    assert "[backup-same-disk]" not in host.stele("doctor", exit_code=1)
+
+
+def test_secure_host_writes_no_plaintext_unless_told_to(host):
+    host.start(*BACKUP)
+    (laptop := host.root / "laptop").mkdir()
+    operator = shutil.copy(host.root / "var/cluster.credentials/operator.stele", laptop)
+    words = "--cluster", operator, "backup", "./plain"
+    assert "--plaintext" in host.stele(*words, exit_code=2)
+    assert not (host.root / "plain").exists()
+    assert "is not encrypted" in host.stele(*words, "--plaintext")
+    for options in ((), ("--heal",)):
+        assert "--plaintext" in host.stele(*words, *options, exit_code=2)
+    erase = "--cluster", operator, "erase", "--key", "late", "--backup", "plain"
+    manifest = read_manifest(host.root / "plain")
+    write_manifest(host.root / "plain", replace(manifest, plaintext_intended=False))
+    assert "nothing was erased" in host.stele(*erase, exit_code=2)
+    host.stele(*words, "--plaintext")
+    assert "plain is updated" in host.stele(*erase, exit_code=1)
 
 
 def test_salvage_restores_a_new_host_despite_a_flipped_bit_in_the_manifest(host):

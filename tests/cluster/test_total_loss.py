@@ -149,9 +149,9 @@ def test_cluster_state_survives_the_loss_of_all_disks(tmp_path):
             hosts.stele(*command.split(), content=b"text" * 1000)
         disk = encode_former_disk(FormerDisk("a2", "a", REPLACED, 7))
         Cluster(hosts.var).send_to_all(routes.RESTORE_ACCESS(body=[disk]))
-        hosts.stele("backup", "backup")
+        hosts.stele("backup", "./backup")
         record_dropped_recipient(tmp_path / "backup", *new_keys().recipients)
-        hosts.stele("backup", "backup")
+        hosts.stele("backup", "./backup")
         saved = read_manifest(tmp_path / "backup").configuration
         before = {kind: observe(hosts) for kind, observe in STATE.items() if callable(observe)}
         assert all(before.values()), before

@@ -26,7 +26,9 @@ def secure(tmp_path_factory):
         cluster.stele("put", str(file), "--tenant", "shop", "--key", "k", "--subject", "ann")
         cluster.stele("put", str(file), "--tenant", "shop", "--key", "old", "--subject", "bob")
         cluster.stele("rm", "--tenant", "shop", "--key", "old")
-        cluster.stele("backup", str(cluster.directory / "backup"))
+        cluster.stele(
+            "backup", str(cluster.directory / "backup"), "--plaintext", "--allow-same-disk"
+        )
         yield cluster
 
 

@@ -43,7 +43,7 @@ def catch_up_without_a_usable_backup(site):
     site.stop("a1")
     site.sh("rm -rf foreign foreign-backup; stele up --cluster foreign --nodes 1 --regions 1 "
             f"--port-base {site.port_base + 100} --config /dev/null; "
-            "stele backup foreign-backup --cluster foreign; stele clean --yes --cluster foreign; "
+            "stele backup ./foreign-backup --cluster foreign; stele clean --yes --cluster foreign; "
             f"chown -R --reference {site.backup}.away foreign-backup; "
             f"mv foreign-backup {site.backup}")  # fmt: skip
     assert "is not the current backup" in site.refusal()

@@ -253,6 +253,7 @@ class LoopbackSite(Site):
     def start_follower(self):
         self.end("follower")
         options = ["--follow", "--interval=0.5", *["--plaintext"] * (not self.is_secure)]
+        options += ["--allow-same-disk"]
         self.spawn("follower", "--cluster", self.directory, "backup", self.backup, *options)
 
     def follower_pid(self):
@@ -347,7 +348,10 @@ class Serve(LoopbackSite):
 
     def open(self):
         first = f"--port={self.port_base + 101} --config=config.toml"
-        self.sh(f"{self.serve_command} {first}" + " --secure --no-token" * self.is_secure)
+        self.sh(
+            f"{self.serve_command} {first}"
+            + " --secure --no-token --allow-same-disk" * self.is_secure
+        )
 
     @property
     def serve_command(self):

@@ -67,6 +67,7 @@ LAYERS = """
     cluster.backup
     cluster.backup.storage
     cluster.backup.locations
+    cluster.backup.same_disk
     cluster.backup.format
     cluster.backup.nodes
     cluster.backup.writer

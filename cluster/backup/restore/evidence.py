@@ -17,8 +17,9 @@ from typing import Final
 import msgspec
 
 from cluster.backup.format.manifest import Manifest, read_manifest
-from cluster.backup.locations import describe_shared_disk, storage_at
+from cluster.backup.locations import storage_at
 from cluster.backup.restore.decision import Directory, NoManifest
+from cluster.backup.same_disk import describe_shared_disk
 from cluster.backup.storage.backends import BackupError, Storage
 from cluster.directory import ClusterDirectory
 from cluster.local import credentials

@@ -11,22 +11,32 @@ from typing import IO
 from rich.console import Console
 
 from cluster.admin.cluster import Cluster
+from cluster.backup.format.manifest import require_keys_for_writing
 from cluster.backup.format.reading import TEMP_FILE_WRITE_ERROR_ADVICE
 from cluster.backup.format.scope import ErasedItem, build_scope
 from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.storage.backends import Storage, TarStreamStorage
 from cluster.backup.writer.forgetting import BackupErasure, erase_in_backup
+from cluster.backup.writer.lineage import check_is_encrypted
 from cluster.backup.writer.taking import BackupRunResult, heal_backup, take_backup
-from cluster.backup.writer.target import check_is_backup_of
+from cluster.backup.writer.target import check_is_backup_of, read_manifest_unless_damaged
 from cluster.errors import explain_write_errors, translate_keyboard_interrupt
 from cluster.terminal import progress_bars
 from kvnode.views import routes
-from kvnode.views.backup import StoredNames, StoredNamesRequest
+from kvnode.views.backup import BackupClusterInfo, StoredNames, StoredNamesRequest
 
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+def require_encryption(storage: Storage, info: BackupClusterInfo) -> None:
+    """Raise BackupError if a run would be unencrypted by accident. Raises OSError."""
+    if not storage.keys and (manifest := read_manifest_unless_damaged(storage)):
+        # An encrypted backup needs its own key, so the advice to create one would be wrong.
+        require_keys_for_writing(storage, manifest)
+    check_is_encrypted(storage, info)
 
 
 def run_backup(
@@ -43,6 +53,8 @@ def run_backup(
         BackupClient(cluster) as nodes,
         progress_bars(console) as start_bar,
     ):
+        if not plaintext:
+            require_encryption(storage, nodes.cluster_info)
         report = start_bar("reading", nodes.cluster_info.partitions)
         return asyncio.run(
             take_backup(nodes, storage, now_ms, report=report, plaintext_intended=plaintext)
@@ -52,6 +64,8 @@ def run_backup(
 def run_healing(cluster: Cluster, storage: Storage, *, plaintext: bool) -> list[str]:
     """Replace the damaged files of a backup, and return their names."""
     with translate_keyboard_interrupt("the backup is unchanged"), BackupClient(cluster) as nodes:
+        if not plaintext:
+            require_encryption(storage, nodes.cluster_info)
         return asyncio.run(heal_backup(nodes, storage, now_ms, plaintext_intended=plaintext))
 
 

@@ -46,8 +46,6 @@ class BackupRunResult(msgspec.Struct, frozen=True):
     clean_up: CleanUpResult
     #: Whether the backup kept its earlier configuration, because the cluster has lost data.
     has_kept_configuration: bool = False
-    #: Whether the cluster is secure, or has had an encrypted backup.
-    expects_encryption: bool = False
 
 
 async def take_backup(
@@ -92,7 +90,6 @@ async def take_backup(
         new.verdict,
         clean_up,
         new.verdict.is_behind and has_other_configuration(target.manifest, info),
-        expects_encryption=info.secure or info.knows_an_encrypted_backup,
     )
 
 

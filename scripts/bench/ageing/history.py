@@ -188,7 +188,7 @@ def _has_scrubbed(cluster: AgedCluster, node: str) -> bool:
 
 
 def _back_up_completely(cluster: AgedCluster) -> None:
-    with cluster.start_command("backup", "backup") as first:
+    with cluster.start_command("backup", "./backup") as first:
         if first.wait(TIMEOUT_S):
             raise ClusterError(f"the first backup exited with code {first.returncode}")
 
@@ -204,7 +204,7 @@ def _incremental_backup_s(cluster: AgedCluster, key_prefix: str) -> float:
             client.put("12345678", key=f"{key_prefix}/{number}", ttl_seconds=300)
             client.take(key=f"{key_prefix}/{number}")
     before_s = cpu_s()
-    cluster.stele("backup", "backup")
+    cluster.stele("backup", "./backup")
     return cpu_s() - before_s
 
 

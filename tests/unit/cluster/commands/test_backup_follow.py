@@ -1,4 +1,4 @@
-"""The options of a follower are rejected where they would have no effect."""
+"""`stele backup` rejects options that would have no effect, and mistyped targets."""
 
 import pytest
 
@@ -17,6 +17,11 @@ from tests.support.commands import stele
         ("b --follow --interval 0", "out of range"),
         ("b --follow --interval nan", "out of range"),
         ("b --follow --unfollow", "on its own"),
+        ("verify b --allow-same-disk", "DIRECTORY --allow-same-disk"),
+        ("list", "pass ./list"),
+        ("status --follow", "pass ./status"),
+        ("s3:/backups", "pass ./s3:/backups"),
+        ("nas:backups/stele", "pass ./nas:backups/stele"),
         ("b --accept-loss", "on its own"),
         ("--accept-loss --unfollow", "on its own"),
     ],

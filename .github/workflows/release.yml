@@ -126,7 +126,7 @@ jobs:
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           sed -i "/^image:/,/^$/ s|^  name: .*|  name: $image|" deploy/helm/values.yaml
           helm package deploy/helm --destination dist/release
-          helm template stele dist/release/*.tgz | grep -F "$image"
+          helm template stele dist/release/*.tgz --set backup.none=true | grep -F "$image"
       - name: Push the image for both architectures, and the chart
         env:
           TOKEN: ${{ github.token }}

@@ -137,12 +137,15 @@ networkPolicy:
   # Nodes of regions in other Kubernetes clusters. Namespaces listed in regions are always allowed.
   peers: []
 
-# Scheduled backups: to a volume if size is set, or to S3-compatible storage if url is set.
+# The backup: on a volume if size is set, or in S3-compatible storage if url is set. The chart needs
+# one of size, url and none.
 backup:
-  # Also run a follower, which keeps the backup seconds behind the cluster. It needs backup.key in
-  # the cluster's Secret. With several regions, set this in one release only. A starting cluster
-  # then admits no clients until the follower has compared it with the backup.
-  follow: false
+  # Run this release without a backup: its documents may be lost, or another region backs them up.
+  none: false
+  # Run a follower, which keeps the backup seconds behind the cluster. It needs backup.key in the
+  # cluster's Secret. With several regions, only one release may have a follower. A starting cluster
+  # admits no clients until the follower has compared it with the backup.
+  follow: true
   # Passes --take-over to the follower. Set it only while you change the backup's location.
   takeOver: false
   # Run the pod NAME-tools, in which any `stele` command has the backup's storage and keys. The
@@ -157,12 +160,11 @@ backup:
   class: ""
   # For example s3://BUCKET/PREFIX.
   url: ""
-  # The account of backup and restore jobs, by default NAME-backup. If url is set without
-  # s3.existingSecret, the jobs use the nodes' account until you set one of these values.
+  # The account of backup and restore jobs, by default NAME-backup.
   serviceAccount:
     # Annotations for NAME-backup, such as an IAM role.
     annotations: {}
-    # Use NAME-backup even without annotations, as for EKS Pod Identity.
+    # Create NAME-backup even if serviceAccount.create is false.
     create: false
     # An existing account to use instead.
     name: ""

@@ -29,8 +29,9 @@ _EQUIVALENT_BY_PATTERN: Final = {
     r"rotate finish.* --force": "set rotation.finish and rotation.force to rotation.start's value",
     r"rotate finish": "set rotation.finish to the value of rotation.start",
     r"upgrade finalize": "set upgrade.finalizeFormat to the new format",
-    r"backup.* --take-over": "set backup.follow and backup.takeOver",
-    r"backup.* --follow": "set backup.follow",
+    r"backup.* --take-over": "set backup.takeOver",
+    r"backup.* --follow": "set backup.url or backup.size, and leave backup.follow on",
+    r"config set lifecycle\.backup_required": "set backup.none",
     r"backup (new|recovery)-key": f"see {cite_runbook('The backup key')}",
     r"token renew": "let the application reload its Secret, which the controller renews",
 }

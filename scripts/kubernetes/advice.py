@@ -56,6 +56,7 @@ def advice(setup: Setup) -> bool:
         release.submit({"backup": {"size": "1Gi"}})
         _follow_notes(release, shell)
         release.run("helm", "test", NAME)
+        release.run_job("backup")
         release.stele("doctor")
         for key in ("kept", "erased"):
             release.put(key, f"--key={key}")

@@ -61,7 +61,7 @@ def install_with_follower(release: Release, shell: Shell) -> None:
     """Install without a backup, then with a wrong S3 key, and correct only the key's Secret."""
     release.gitops = True
     release.deploy()
-    doctor.wait_for(release, "no-backup")
+    release.stele("doctor")
     s3, before = s3_values(release), release.uids()
     key = release.secret("s3")
     release.replace_secret("s3", key | {"AWS_SECRET_ACCESS_KEY": "wrong"})
@@ -180,7 +180,7 @@ def _rehearse(release: Release, shell: Shell) -> None:
     """Restore into a second release by the manual, while the first one keeps its follower."""
     values = {key: release.values[key] for key in ("image", "s3")}
     values["restore"] = {"from": release.values["backup"]["url"], "identitySecret": "original"}
-    (shell.directory / "drill-values.yaml").write_text(json.dumps(values))
+    (shell.directory / "drill-values.yaml").write_text(json.dumps(release.complete_values(values)))
     shell.follow(runbook.SAVING)
     shell.follow(runbook.NEW_RELEASE)
     exported = release.kubectl("exec", "drill-0", "--", "stele", "export", "-")

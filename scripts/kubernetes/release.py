@@ -166,12 +166,23 @@ class Release:
         self.kubectl("delete", "secrets", "--all")
         self.kubectl("delete", "pvc", *claims)
 
+    def complete_values(self, values: Object) -> Object:
+        """Return the values with a decision on the backup. A scenario must ask for a follower."""
+        if backup := values.get("backup"):
+            return values | {"backup": {"follow": False} | backup}
+        # The charts of earlier releases have no such value.
+        return (
+            values | {"backup": {"none": True}}
+            if self.chart.is_relative_to(TREE / "deploy")
+            else values
+        )
+
     def submit(self, changes: Mapping[str, object], *options: str) -> None:
         """Change top-level values, and install or upgrade the release without waiting."""
         self.values |= changes
         files = [f"--values={self.setup.values}"] if self.setup.values else []
         chart = (NAME, str(self.chart), *files, "--values=-", *options)
-        values = json.dumps(self.values)
+        values = json.dumps(self.complete_values(self.values))
         if self.gitops:
             print_raw(f"$ helm template | kubectl apply  # {json.dumps(changes)}")
             manifests = self.run("helm", "template", *chart, "--skip-tests", stdin=values)

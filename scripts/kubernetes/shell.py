@@ -53,7 +53,9 @@ class Shell:
     ) -> str:
         """Run commands, wait for each Job and restart that they start, and return their output."""
         environment = {**os.environ, **({"KUBECONFIG": str(self._config)} if in_namespace else {})}
-        (self.directory / f"{NAME}-values.yaml").write_text(json.dumps(self._release.values))
+        (self.directory / f"{NAME}-values.yaml").write_text(
+            json.dumps(self._release.complete_values(self._release.values))
+        )
         outputs = []
         for command in commands:
             print_raw(f"$ {command}")

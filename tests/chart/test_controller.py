@@ -24,6 +24,7 @@ from deploy.helm.stele_chart.plan import (
 )
 from deploy.helm.stele_chart.release import Release
 from deploy.helm.stele_chart.rotation import Stage
+from deploy.helm.stele_chart.settings import backup_requirement_change
 from deploy.helm.stele_chart.shutdown import replicas_of
 from deploy.helm.stele_chart.state import State
 
@@ -339,3 +340,18 @@ def test_new_node_joins_the_stele_zone_of_an_initial_node_from_its_kubernetes_zo
     zones, founders = [*map(founder_zone, (0, 1, 2, 0))], {0: "x", 1: "x", 2: "y"}
     found = [zone_for(real, zones, founders) for real in "xyz"]
     assert found == [founder_zone(1), founder_zone(2), "z"]
+
+
+@pytest.mark.parametrize("needs_backup", [False, True])
+def test_backup_requirement_follows_the_values_unless_the_nodes_would_reject_that(needs_backup):
+    key = "lifecycle.backup_required"
+
+    def change(**setting):
+        settings = {key: setting} if setting else {}
+        return backup_requirement_change(settings, needs_backup=needs_backup)
+
+    assert change(wanted=not needs_backup, source="cluster") == {"set": {key: needs_backup}}
+    assert change(wanted=needs_backup, source="default") is None
+    assert change(wanted=not needs_backup, source="pinned") is None
+    # The previous image has no such setting.
+    assert change() is None

@@ -55,6 +55,8 @@ ACCOUNTS = {"docs-node", "docs-members", "docs-backup"}
 @cache
 def rendered(*values, name="docs", chart=CHART):
     """Return the manifests by kind and name. Values that start with -- are options."""
+    if not any(value.startswith(("backup.size", "backup.url", "backup.none")) for value in values):
+        values = (*values, "backup.none=true")
     options = [value if value.startswith("--") else f"--set={value}" for value in values]
     text = run(["helm", "template", name, chart, "--namespace=prod", *options], ROOT)
     manifests = [found for found in yaml.safe_load_all(text) if found]
@@ -160,7 +162,7 @@ def test_every_pod_tells_stele_its_release_and_only_those_that_reach_the_backup_
         container = spec["containers"][0]
         env = {variable["name"]: variable.get("value") for variable in container["env"]}
         assert env["STELE_HELM_RELEASE"] == "prod/docs"
-        has_backup = container["name"] in ("backup", "restore", "verify", "tools")
+        has_backup = container["name"] in ("backup", "restore", "verify", "tools", "follower")
         assert env.get("STELE_HELM_BACKUP") == ("/backup/stele" if has_backup else None)
         if has_backup:
             assert {"name": "backup", "mountPath": "/backup"} in container["volumeMounts"]
@@ -173,7 +175,7 @@ def test_only_backup_jobs_mount_the_backup_key_and_nothing_else_of_its_secret(va
     items = [{"key": "backup.key", "path": "backup.key"}]
     for spec in pod_specs(rendered("backup.size=1Gi", *values)):
         volumes = {volume["name"]: volume for volume in spec["volumes"]}
-        if spec["containers"][0]["name"] in ("backup", "restore", "verify", "tools"):
+        if spec["containers"][0]["name"] in ("backup", "restore", "verify", "tools", "follower"):
             source = volumes["operator"]["projected"]["sources"][1]
             assert source == {"secret": {"name": secret, "optional": True, "items": items}}
         else:
@@ -182,8 +184,8 @@ def test_only_backup_jobs_mount_the_backup_key_and_nothing_else_of_its_secret(va
 
 @pytest.mark.parametrize("target", ["backup.size=1Gi", "backup.url=s3://b/new"])
 def test_deployments_have_the_access_of_backup_jobs_and_the_follower_pauses_for_a_restore(target):
-    name, values = ("Deployment", "docs-follower"), (target, "backup.follow=true")
-    before, manifests = rendered(target), rendered(*values)
+    name, values = ("Deployment", "docs-follower"), (target,)
+    before, manifests = rendered(target, "backup.follow=false"), rendered(*values)
     assert name not in before
     assert manifests["StatefulSet", "docs"] == before["StatefulSet", "docs"]
     kubernetes_validate.validate(manifests[name], "1.27", strict=True)
@@ -256,6 +258,22 @@ def test_pods_that_mount_the_followers_volume_share_a_machine_and_keep_their_own
         assert (kept["topologyKey"], added["topologyKey"]) == ("zone", "kubernetes.io/hostname")
         assert set(added["labelSelector"]["matchExpressions"][0]["values"]) == sharers
     assert len(pods["controller"]["affinity"]["podAffinity"][required]) == 1
+
+
+def test_no_pod_of_the_backup_volume_outlasts_its_eviction_from_a_dead_machine():
+    for spec in pod_specs(rendered("backup.size=1Gi")):
+        assert (spec["terminationGracePeriodSeconds"] == 0) == ("claimName" in json.dumps(spec))
+    follower = rendered(S3)["Deployment", "docs-follower"]["spec"]["template"]["spec"]
+    assert follower["terminationGracePeriodSeconds"] == 60
+
+
+def test_release_without_a_backup_tells_the_doctor_so_and_restarts_no_node():
+    without, backed_up = rendered("backup.none=true"), rendered(S3)
+    region = "existingSecret=identity", "region=eu", "regions.eu.namespace=prod"
+    releases = map(controller_release, (without, backed_up, rendered(*region)))
+    assert [release.needs_backup for release in releases] == [False, True, True]
+    assert without["StatefulSet", "docs"]["spec"] == backed_up["StatefulSet", "docs"]["spec"]
+    assert ("Deployment", "docs-follower") not in without
 
 
 def test_only_the_backup_is_scheduled():
@@ -371,7 +389,7 @@ def test_only_the_nodes_mount_their_keys_and_in_a_way_that_the_kubelet_updates(k
 
 
 def test_helm_lint_passes():
-    run(["helm", "lint", "--strict", CHART], ROOT)
+    run(["helm", "lint", "--strict", CHART, "--set=backup.size=1Gi"], ROOT)
 
 
 @pytest.mark.parametrize(
@@ -387,7 +405,12 @@ def test_helm_lint_passes():
         (["tokens.shop.allow={operate}", "tokens.shop.tenant=shop"], "access to all tenants"),
         (["image.tag=v2"], r"need image\.repository"),
         (["restore.from=s3://b/old"], r"needs restore\.identitySecret"),
-        (["backup.follow=true"], "the backup has no location"),
+        (["backup.none=false"], "this release has no backup"),
+        (["backup.none=true", "backup.size=1Gi"], "remove one of them"),
+        (
+            ["backup.url=s3://b/new", "serviceAccount.create=false", "serviceAccount.name=own"],
+            "every node could delete it",
+        ),
         (["restore.inPlace=true"], "own backup, but there is none"),
         (["restore.receiptsSecret=erased"], "no backup to restore"),
         ([*ADDED, "backup.url=s3://b/old/"], "another cluster's backup"),
@@ -471,15 +494,12 @@ OWN = ("serviceAccount.create=false", "serviceAccount.name=own")
         ([S3, "backup.serviceAccount.name=mine"], "mine"),
         ([S3, *OWN, "backup.serviceAccount.name=mine"], "mine"),
         ([S3, *OWN, "backup.serviceAccount.annotations.role=r"], "docs-backup"),
-        # An existing IAM role trusts only the account that the jobs have used so far.
-        ([S3, "serviceAccount.annotations.role=r"], "docs-node"),
-        ([S3, "backup.serviceAccount=null"], "docs-node"),
+        ([S3, "serviceAccount.annotations.role=r"], "docs-backup"),
+        ([S3, "backup.serviceAccount=null"], "docs-backup"),
         ([S3, "s3.existingSecret=s3", *OWN], "own"),
     ],
 )
-def test_backup_and_restore_jobs_have_their_own_account_unless_that_would_break_them(
-    values, expected
-):
+def test_backup_and_restore_jobs_have_no_role_in_common_with_the_nodes(values, expected):
     manifests = rendered(*values)
     jobs = {key: found for key, found in manifests.items() if key[0] == "CronJob"}
     assert [spec["serviceAccountName"] for spec in pod_specs(jobs)] == [expected] * 3
@@ -502,7 +522,7 @@ def test_helm_upgrade_can_reuse_the_values_of_the_last_release(tmp_path):
     chart = shutil.copytree(CHART, tmp_path / "stele")
     released = released_tree(LAST_RELEASE.commit, tmp_path, "deploy/helm/values.yaml")
     shutil.copy(released / "deploy/helm/values.yaml", chart)
-    assert rendered(*RELEASED, chart=chart) == rendered(*RELEASED)
+    assert rendered(*RELEASED, chart=chart) == rendered(*RELEASED, "backup.follow=false")
 
 
 def test_all_containers_have_resource_limits_and_a_job_mounts_the_backup_volume():
@@ -538,7 +558,8 @@ def test_any_release_name_gives_valid_object_names(name):
 def test_subchart_object_names_have_the_stele_suffix(tmp_path):
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
     shutil.copytree(CHART, tmp_path / "charts" / "stele")
-    assert all("docs-stele" in name for _, name in rendered(chart=tmp_path))
+    manifests = rendered("stele.backup.none=true", chart=tmp_path)
+    assert all("docs-stele" in name for _, name in manifests)
 
 
 def test_controller_keeps_its_keys_in_memory_during_a_restore():

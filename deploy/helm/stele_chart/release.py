@@ -48,6 +48,8 @@ class Release:
     restore_from: str = ""
     #: The options of `stele restore` that follow from the `restore` value.
     restore_options: Sequence[str] = ()
+    #: False if the values state that the whole cluster runs without a backup.
+    needs_backup: bool = True
     #: The cluster format that an upgrade should be finalized to; 0 means do not finalize.
     finalize_format: int = 0
     #: The numbers of the last rotation to start, of the last to finish, and of the one to force.

@@ -16,6 +16,7 @@ _RESERVED: Final = (*_NOT_SETTINGS, "cluster_id", "secure", "insecure", "initial
 #: Nodes compute the first layout from these replication settings, so files never change them.
 _FIXED: Final = ("copies", "partitions")
 _COPIES_DEFAULT: Final = 3
+_BACKUP_REQUIRED: Final = "lifecycle.backup_required"
 #: Settings that follow the values even if those omit them. The chart opens the Redis port, mounts
 #: the certificate, and must know how many nodes the cluster needs.
 _ALWAYS_PINNED: Final = (
@@ -48,6 +49,21 @@ def keys_of(tables: Tables) -> list[str]:
 def pinned(keys: Collection[str]) -> str:
     """Return STELE_PINNED_SETTINGS for a node that gets these settings from the values."""
     return ",".join(sorted({*keys, *_ALWAYS_PINNED}))
+
+
+def backup_requirement_change(settings: Tables, *, needs_backup: bool) -> Tables | None:
+    """Return the body of the request that applies `backup.none`, if one is needed.
+
+    The files cannot carry this setting: a change would restart the nodes, and the previous image
+    rejects the key.
+
+    Args:
+        settings: The settings in a node's response to GET /admin/settings.
+    """
+    found = settings.get(_BACKUP_REQUIRED)
+    if not found or found["source"] == "pinned" or found["wanted"] == needs_backup:
+        return None
+    return {"set": {_BACKUP_REQUIRED: needs_backup}}
 
 
 def copies_of(tables: Tables, default: int = _COPIES_DEFAULT) -> int:

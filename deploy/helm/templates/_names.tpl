@@ -99,18 +99,13 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{- /*
-The service account of backup and restore jobs. If they get S3 credentials from their account, the
-role may trust only the nodes' account, which they used in chart 0.2.0. They then keep that account
-until backup.serviceAccount is set.
-*/}}
+{{- /* The service account of backup and restore jobs. The nodes must not get its role. */}}
 {{- define "stele.backupAccount" -}}
 {{- $v := .Values }}
 {{- $own := $v.backup.serviceAccount | default dict }}
-{{- $needsRole := and $v.backup.url (not $v.s3.existingSecret) }}
 {{- if $own.name }}
 {{- $own.name }}
-{{- else if or $own.create $own.annotations (and $v.serviceAccount.create (not $needsRole)) }}
+{{- else if or $own.create $own.annotations $v.serviceAccount.create }}
 {{- include "stele.fullname" . }}-backup
 {{- else }}
 {{- include "stele.serviceAccount" (list . "node") }}

@@ -37,6 +37,7 @@ securityContext: {{ toJson (.Values.securityContext | default dict) }}
 
 {{- /* Makes `stele` suggest kubectl commands for this release, whatever the nodes' host names. */}}
 {{- define "stele.helmReleaseEnv" -}}
+- {name: XDG_STATE_HOME, value: /tmp}
 - {name: STELE_HELM_RELEASE, value: "{{ .Release.Namespace }}/{{ include "stele.fullname" . }}"}
 {{- end }}
 
@@ -45,6 +46,12 @@ securityContext: {{ toJson (.Values.securityContext | default dict) }}
 {{- range . }}
 - {{ toJson . }}
 {{- end }}
+{{- end }}
+
+{{- /* Not empty if NAME-follower exists. */}}
+{{- define "stele.hasFollower" -}}
+{{- $backup := .Values.backup }}
+{{- if and (or $backup.url $backup.size) (ne (toString $backup.follow) "false") }}true{{ end }}
 {{- end }}
 
 {{- /* Not empty if NAME-tools runs. `--reuse-values` leaves backup.tools unset, which means true. */}}
@@ -100,10 +107,15 @@ spec:
   {{- with .deadline }}
   activeDeadlineSeconds: {{ . }}
   {{- end }}
-  terminationGracePeriodSeconds: {{ .grace | default 5 }}
-  {{- $affinity := deepCopy ($v.jobs.affinity | default dict) }}
   {{- $sharers := list "follower" "tools" "backup" "restore" "verify" "volume" }}
-  {{- if and .claim (or $v.backup.follow (include "stele.hasTools" $root)) (has .component $sharers) }}
+  {{- /*
+  With a grace period, a pod on a dead machine would terminate forever. It would keep the backup
+  volume attached there, and draw all other pods of the backup to that machine. Without one, its
+  eviction removes it. Every writer of a backup may be killed at any time.
+  */}}
+  terminationGracePeriodSeconds: {{ ternary 0 (.grace | default 5) (and (not (empty .claim)) (has .component $sharers)) }}
+  {{- $affinity := deepCopy ($v.jobs.affinity | default dict) }}
+  {{- if and .claim (or (include "stele.hasFollower" $root) (include "stele.hasTools" $root)) (has .component $sharers) }}
   {{- /* Only one machine can mount the backup volume, and the Deployments never release it. */}}
   {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict
     "matchLabels" (include "stele.selector" $root | fromYaml)

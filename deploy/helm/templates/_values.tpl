@@ -23,8 +23,15 @@
 {{- fail "backup.url equals restore.from, so this release would write into another cluster's backup; choose another prefix" }}
 {{- end }}
 {{- $hasBackup := or $v.backup.url $v.backup.size }}
-{{- if and $v.backup.follow (not $hasBackup) }}
-{{- fail "backup.follow is set, but the backup has no location; set backup.url or backup.size" }}
+{{- if not (or $hasBackup $v.backup.none) }}
+{{- fail "this release has no backup; set backup.url or backup.size, or set backup.none=true if its documents may be lost" }}
+{{- end }}
+{{- if and $hasBackup $v.backup.none }}
+{{- fail "backup.none is set, but the backup has a location; remove one of them" }}
+{{- end }}
+{{- $account := $v.backup.serviceAccount | default dict }}
+{{- if and $v.backup.url (not (or $v.s3.existingSecret $v.serviceAccount.create $account.name $account.create $account.annotations)) }}
+{{- fail "the backup would use the role of serviceAccount.name, so every node could delete it; set backup.serviceAccount or s3.existingSecret" }}
 {{- end }}
 {{- if and $v.restore.inPlace (not $hasBackup) }}
 {{- fail "restore.inPlace restores this release's own backup, but there is none; set backup.url or backup.size" }}
@@ -115,6 +122,7 @@ controller, which is ready only when the empty cluster has all its members and c
   "identity_secret" ($v.restore.identitySecret | default "")
   "restore_from" ($v.restore.from | default "")
   "restore_options" (include "stele.restoreOptions" . | fromJsonArray)
+  "needs_backup" (not (and $v.backup.none (empty $v.regions)))
   "finalize_format" (int $v.upgrade.finalizeFormat)
   "rotation_start" (int ($v.rotation).start)
   "rotation_finish" (int ($v.rotation).finish)

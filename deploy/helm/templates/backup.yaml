@@ -80,7 +80,7 @@ spec:
 {{- if include "stele.hasTools" . }}
 {{- $_ := set $deployments "tools" (dict "command" (list "sh" "-c" "trap exit TERM; sleep infinity & wait")) }}
 {{- end }}
-{{- if $backup.follow }}
+{{- if include "stele.hasFollower" . }}
 {{- $follow := print `exec stele backup "$STELE_HELM_BACKUP" --follow` (ternary "" " --take-over" (empty $backup.takeOver)) }}
 {{- /* After the first update the pod stays ready, because the doctor and the alerts report a lag. */}}
 {{- $probe := "test -f /tmp/updated || { python -m stele_chart.follower && touch /tmp/updated; }" }}

@@ -29,4 +29,4 @@ metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "
 data: {{- (.Files.Glob "stele_chart/*.py").AsConfig | nindent 2 }}
   # How long a starting cluster waits for the follower to compare it with the backup. It is not in
   # the nodes' template, where a change would restart them.
-  startup_wait_s: {{ ternary "300" "0" (and (not (empty $v.backup.follow)) (empty $v.restore.inPlace)) | quote }}
+  startup_wait_s: {{ ternary "300" "0" (and (not (empty (include "stele.hasFollower" .))) (empty $v.restore.inPlace)) | quote }}

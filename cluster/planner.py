@@ -11,6 +11,7 @@ import msgspec
 
 from cluster.errors import UsageError
 from kvnode.config.clusterfile import apply_config_file, override_settings, validate_settings
+from kvnode.config.overrides import require_within_limits
 from kvnode.config.ports import PORT_MAX, load_balancer_ports, redis_ports
 from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.settings import (
@@ -19,7 +20,6 @@ from kvnode.topology.settings import (
     REGIONS_MAX,
     ClusterSettings,
     EdgeSettings,
-    HttpSettings,
     NodeSettings,
     ReplicationSettings,
     StorageSettings,
@@ -114,11 +114,7 @@ def plan_cluster(
     ]
     port = port_base + _EDGE_PORT_OFFSET
     edge = EdgeSettings(port=port, admin_port=port + 2 * listener_offset)
-    # The default accepts any host name, so that existing clusters keep working behind proxies.
-    http = HttpSettings(allowed_hosts=())
-    settings = ClusterSettings(
-        cluster_id=cluster_id, secure=secure, http=http, edge=edge, node=tuple(members)
-    )
+    settings = ClusterSettings(cluster_id=cluster_id, secure=secure, edge=edge, node=tuple(members))
     return apply_initial_settings(settings, config, like)
 
 
@@ -141,7 +137,6 @@ def plan_single_node(
         cluster_id=cluster_id,
         secure=secure,
         storage=StorageSettings(ballast_bytes=SINGLE_NODE_BALLAST_BYTES),
-        http=HttpSettings(allowed_hosts=()),
         node=(node,),
     )
     return apply_initial_settings(settings, config, like)
@@ -174,7 +169,9 @@ def apply_initial_settings(
     )
     # Validate the arguments first, so that their errors are not blamed on the config file.
     plan = validate_settings(plan, "the plan")
-    plan = apply_config_file(plan, config) if config else plan
+    if config:
+        plan = apply_config_file(plan, config)
+        require_within_limits(plan, config)
     if max(sizes) > plan.replication.copies:
         return plan
     # Every node holds every partition, so the default is as good. The Helm chart relies on this

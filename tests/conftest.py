@@ -37,6 +37,9 @@ for _name in _CERTIFICATE_VARIABLES:
     os.environ.setdefault(f"USERS_{_name}", os.environ.get(_name, ""))
     os.environ[_name] = os.devnull
 
+# `stele doctor` must not write to the user's home. Without a record, it prints every note.
+os.environ["XDG_STATE_HOME"] = os.devnull
+
 # A busy machine must not fail a property, so nothing limits the time of an example.
 _UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # Use the same examples in every run, so that only a code change can cause a new failure. Run

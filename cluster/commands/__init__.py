@@ -34,6 +34,7 @@
     serve_backup.py           the option --backup of `stele serve`
     serve_host.py             the directory, keys and node that its start works on
     serve_peers.py            its start from the backup of several nodes
+    seen_notes.py             the notes that `stele doctor` prints only once
     tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.

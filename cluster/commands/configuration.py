@@ -17,7 +17,12 @@ from cluster.errors import EXIT_USAGE, CommandError, UsageError
 from cluster.planner import plan_cluster
 from cluster.terminal import print_json, print_stderr
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.overrides import require_settable, values_by_key, with_values
+from kvnode.config.overrides import (
+    require_settable,
+    require_within_limits,
+    values_by_key,
+    with_values,
+)
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
 from kvnode.topology.ranges import describe_range_problem
@@ -67,6 +72,7 @@ def check_config(
             description = "settings for a new cluster, to be passed with --config"
         else:
             settings = read_cluster_file(file)
+            require_within_limits(settings, file)
             description = f"a cluster of {format_count(len(settings.node), 'node')}"
     except (UsageError, ConfigError) as error:
         if not call.is_json:

@@ -1,14 +1,17 @@
 """Commands that report the cluster's health: ``status`` and ``doctor``."""
 
+import shlex
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import typer
 from rich.text import Text
 
+from cluster import runner
 from cluster.admin import api
 from cluster.admin.cluster import Cluster, ClusterUnreachable
+from cluster.backup.same_disk import is_known_to_share_disk
 from cluster.commands.damage_reports import withdraw_reports_of_removed_backups
 from cluster.commands.options import (
     Invocation,
@@ -18,6 +21,7 @@ from cluster.commands.options import (
     WatchOption,
     ZonesOption,
 )
+from cluster.commands.seen_notes import omit_seen_notes
 from cluster.commands.tables import (
     AutoFitTable,
     Printable,
@@ -98,7 +102,7 @@ class HealthSnapshot(NamedTuple):
 
     @property
     def state(self) -> ClusterHealth:
-        return assess_cluster_health(self.node_statuses, self.load_balancer)
+        return assess_cluster_health(self.node_statuses, self.load_balancer, self.findings)
 
 
 def show_status(
@@ -170,7 +174,7 @@ def _lacks_backup(views: Sequence[NodeView]) -> bool:
         isinstance(status.backup_age_s, float) or status.followed_backup.complete_to_ms
         for status in statuses
     )
-    return bool(statuses) and not has_backup
+    return bool(statuses) and not has_backup and all(status.backup_required for status in statuses)
 
 
 def _findings_of_full_check(cluster: Cluster, views: Sequence[NodeView]) -> Iterator[Finding]:
@@ -187,6 +191,9 @@ def _findings_of_full_check(cluster: Cluster, views: Sequence[NodeView]) -> Iter
     if cluster.is_secure:
         unresponsive = [view.node for view in views if not view.status]
         yield from credentials_findings(cluster, responding, unresponsive)
+        target = runner.find_backup(runner.read_serve_options(var.root) or ())
+        if target and is_known_to_share_disk(target, var):
+            yield make_finding("backup-same-disk", target, arguments=shlex.quote(target))
     with suppress(FileNotFoundError, NotADirectoryError):
         failed_s = (var.root / FAILED_CHECK_FILE).stat().st_mtime
         yield make_finding("check-failed", "the nightly check", at_ms=int(failed_s * 1000))
@@ -429,18 +436,28 @@ def _format_symptom_and_advice(var: ClusterDirectory, trouble: Finding | None) -
     )
 
 
-def show_doctor(call: Invocation) -> None:
+def show_doctor(
+    call: Invocation,
+    show_all: Annotated[
+        bool, typer.Option("--all", help="Also show the notes that an earlier run has shown.")
+    ] = False,
+) -> None:
     """Diagnose problems and suggest a fix for each.
 
     Exits with code 1 if a problem has the severity warning or critical. docs/troubleshooting.md
-    explains every problem that this command can report.
+    explains every problem that this command can report. A note about the setup, such as the disk's
+    mount options, is shown once; JSON always has it.
     """
     withdraw_reports_of_removed_backups(call)
     snapshot = _sync_files_and_check_health(call, full=True)
     findings = snapshot.findings
     if not call.is_json:
         print_renderables(call.console, *_format_backup_lag(snapshot))
-        print_findings(findings, call.var, call.console)
+        shown = findings
+        if not show_all:
+            has_all_nodes = all(view.status for view in snapshot.node_statuses)
+            shown = omit_seen_notes(call.cluster, findings, has_all_nodes=has_all_nodes)
+        print_findings(shown, call.var, call.console)
     has_problems = any(finding.severity is not Severity.NOTE for finding in findings)
     result: dict[str, object] = {"findings": findings_json(findings, call.var)}
     if snapshot.followed_backup:

@@ -210,7 +210,8 @@ def follower_unit_text(
 
 def check_commands(backup: str | None) -> list[list[str]]:
     """Return the arguments of the nightly check. A lasting warning must not skip the backup."""
-    return [*([["backup", "verify", backup]] if backup else []), ["doctor"]]
+    # Without --all, a note would count as seen although only the journal has it.
+    return [*([["backup", "verify", backup]] if backup else []), ["doctor", "--all"]]
 
 
 def renewal_command(tokens: Path) -> list[str]:

@@ -21,7 +21,7 @@ from cluster.install.users import SERVICE_USER, acting_as, owner_of, service_can
 from cluster.local.foreground import PORT_DEFAULT
 from cluster.local.processes import check_ports_free
 from cluster.planner import plan_single_node
-from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.clusterfile import apply_config_file, read_cluster_file
 from kvnode.config.ports import node_ports
 from kvnode.config.secret import ClusterIdentity
 from kvnode.runtime.paths import exists, is_dir, is_file
@@ -108,7 +108,13 @@ def check_node(served: Served, own: ClusterSettings | None, *, is_started: bool)
     if served.port not in (None, port):
         raise UsageError(f"the node in {served.directory} has the port {port}. Pass --port {port}.")
     cluster_id = (own or ClusterIdentity()).cluster_id
-    planned = plan_single_node(cluster_id=cluster_id, port=port, config=served.config, secure=True)
+    config = served.config
+    planned = plan_single_node(
+        cluster_id=cluster_id, port=port, config=None if own else config, secure=True
+    )
+    if own and config:
+        # A host must be able to upgrade with a value that no new cluster gets.
+        planned = apply_config_file(planned, config)
     if not is_started:
         ports = node_ports(planned.node)
         check_ports_free(

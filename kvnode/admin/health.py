@@ -78,7 +78,6 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "orphans",
         "comparisons",
         "downtime",
-        "any-host",
         "probation",
         "erasure",
         "unwiped",
@@ -240,9 +239,6 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         ),
         "provider": finding_if("provider", why, why=why),
         "openness": finding_if("openness", node.settings.insecure),
-        "any-host": finding_if(
-            "any-host", not node.settings.secure and node.settings.http.allowed_hosts is None
-        ),
         "removals": finding_if("removals", contradicted, count=contradicted),
         "commits": finding_if(
             "commits",

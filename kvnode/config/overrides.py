@@ -16,6 +16,7 @@ Rules
 import os
 from collections.abc import Mapping
 from difflib import get_close_matches
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -38,7 +39,7 @@ _NAMES_BY_KIND: Final[Mapping[SettingKind, str]] = {
     "live": """
         replication documents hints http redis trace log antientropy.rate_bytes_per_s
         lifecycle.recovery_window_s lifecycle.erasure_deadline_s regions.batch_bytes_max
-        lifecycle.close_when_behind_backup
+        lifecycle.close_when_behind_backup lifecycle.backup_required
     """,
 }
 
@@ -103,6 +104,13 @@ def require_settable(key: str, value: object) -> None:
     require_overridable(key)
     if problem := describe_range_problem(key, value, only_limits=True):
         raise ConfigError(f"{problem}.")
+
+
+def require_within_limits(settings: ClusterSettings, file: Path) -> None:
+    """Raise ConfigError unless a file's values are within their limits. No start checks this."""
+    for key, value in values_by_key(settings).items():
+        if problem := describe_range_problem(key, value, only_limits=True):
+            raise ConfigError(f"{file}: {problem}.")
 
 
 def with_values(settings: ClusterSettings, values: Mapping[str, object]) -> ClusterSettings:

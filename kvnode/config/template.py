@@ -52,12 +52,11 @@ initial_placement = {}
 #: List each new key here for one release, because nodes of the previous release reject it. A listed
 #: key that has its default value is commented out, as is a table in which all keys are. Those nodes
 #: can then still read the file during a rolling upgrade or after a rollback.
-_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final[frozenset[str]] = frozenset()
+_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset({"lifecycle.backup_required"})
 #: Example values for the keys that are unset by default.
 _EXAMPLE_VALUE_BY_KEY: Final = {
     "antientropy.scrub_interval_s": 604_800,
     "lifecycle.recovery_window_s": 86_400,
-    "http.allowed_hosts": (),
 }
 #: These tables apply only to secure clusters.
 _SECURE_CLUSTER_ONLY_TABLES: Final = frozenset({"tls", "auth"})
@@ -150,6 +149,10 @@ SETTING_DESCRIPTIONS: Final = {
         "Whether the cluster stops serving clients when its follower finds that it lacks erasures, "
         "deletes or revocations of its backup, as after a rollback of all disks."
     ),
+    "lifecycle.backup_required": (
+        "Whether `stele doctor` fails if a secure cluster has documents, but no backup from the "
+        "last 26 hours."
+    ),
     "regions.outbox_bytes_max": (
         "Size limit of a node's queue of writes for other regions. Beyond it, the oldest writes "
         "are dropped and their partitions are repaired instead."
@@ -178,8 +181,7 @@ SETTING_DESCRIPTIONS: Final = {
     "http.allowed_hosts": (
         "Protects a cluster without authentication from DNS rebinding. The HTTP API accepts only "
         'these names in the Host header, such as ["stele.example.com"], and also IP addresses, '
-        'names without a dot and the hosts in this file. ["*"] accepts any name. Default: any '
-        "name, with a warning from `stele doctor`; `stele up` sets []."
+        'names without a dot and the hosts in this file. ["*"] accepts any name.'
     ),
     "http.cors_origins": (
         'Origins allowed by CORS, such as ["https://app.example.com"] or ["*"] for any. '

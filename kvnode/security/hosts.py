@@ -60,7 +60,7 @@ def host_without_port(host_header: str) -> str:
 def document_api_hosts(settings: ClusterSettings) -> AllowedHosts | None:
     """Return the hosts that the document API accepts without authentication; None means any."""
     listed = settings.http.allowed_hosts
-    if listed is None or ANY_HOST in listed:
+    if ANY_HOST in listed:
         return None
     own = (settings.edge.host, *(node.host for node in settings.node))
     return AllowedHosts((*listed, *own), allow_unregistrable=True)
@@ -72,5 +72,5 @@ def operations_port_hosts(settings: ClusterSettings, listen_host: str) -> Allowe
     Its check cannot be turned off: ANY_HOST matches no Host header here.
     """
     own = (listen_host, *(node.host for node in settings.node))
-    names = (*(settings.http.allowed_hosts or ()), *own)
+    names = (*settings.http.allowed_hosts, *own)
     return AllowedHosts(names, allow_unregistrable=settings.insecure)

@@ -6,8 +6,9 @@ Rules
    wrong unit. ``stele config set`` needs ``--force`` for it, and ``stele doctor`` warns of it.
 2. The *limits* enclose the values with which nodes, Envoy and HAProxy all start. The cluster stores
    no new value beyond them.
-3. Files and stored values are not checked against the limits, because earlier releases accepted
-   them. A load balancer's configuration has the nearest limit instead (``with_http_limits``).
+3. ``stele config check`` rejects a file beyond the limits, and no new cluster gets one. A node
+   still starts with such a file or stored value, because earlier releases accepted them. A load
+   balancer's configuration then has the nearest limit (``with_http_limits``).
 """
 
 from collections.abc import Iterator

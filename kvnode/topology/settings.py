@@ -115,6 +115,7 @@ class LifecycleSettings(_SettingsTable, frozen=True, kw_only=True):
     sweep_interval_s: _PositiveSeconds = 60.0
     clock_skew_max_s: Annotated[float, Meta(ge=0)] = 5.0
     close_when_behind_backup: bool = True
+    backup_required: bool = True
 
     @property
     def clock_skew_warning_s(self) -> float:
@@ -165,8 +166,8 @@ class HttpSettings(_SettingsTable, frozen=True, kw_only=True):
     connections_max: Annotated[int, Meta(ge=1)] = 1024
     requests_max: Annotated[int, Meta(ge=1)] = 4096
     memory_bytes_max: Annotated[int, Meta(ge=32 * 1024 * 1024)] = 256 * 1024 * 1024
-    #: None, as in the files of earlier releases, accepts any name (``kvnode.security.hosts``).
-    allowed_hosts: tuple[_AllowedHost, ...] | None = None
+    #: The names that are accepted besides those in ``kvnode.security.hosts``.
+    allowed_hosts: tuple[_AllowedHost, ...] = ()
     cors_origins: tuple[_CorsOrigin, ...] = ()
     trusted_proxies: tuple[str, ...] = ()
 

@@ -39,7 +39,7 @@ FindingCode = Literal[
     "region-silent", "region-lost", "region-cut-off", "region-behind", "region-log", "region-owed",
     "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
-    "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
+    "recoverable", "aside", "suspected", "probation", "erasure-overdue",
     "erasure-undelivered", "unwiped", "few-copies", "settings-unread", "settings-overridden",
     "settings-restart", "settings-failed", "settings-range", "edge-settings", "one-host",
     "restored-copies", "erasure-ahead", "erasure-limit", "damage-quarantined",
@@ -52,6 +52,7 @@ FindingCode = Literal[
     "access-log", "access-log-off", "credentials-unread", "token-expired",
     "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
     "backup-ahead", "backup-closed", "backup-wait", "slow", "token-tenants", "check-failed",
+    "backup-same-disk",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -74,6 +75,9 @@ _TOKEN_FILE_ADVICE: Final[Mapping[str, Template]] = {
         "shows why"
     ),
 }
+_NO_BACKUP_ADVICE: Final = (
+    "if these documents may be lost, run `stele config set lifecycle.backup_required false`"
+)
 _REGION_RUNBOOK: Final = 'if it does not return, see "Losing a region" in docs/regions.md'
 
 
@@ -371,7 +375,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "A client has sent an expired token within the last day. The finding ends when a "
                 "newer token of the same name has taken its place, or when it is revoked."
             ),
-            degrades_cluster=False,
         ),
         "token-tenants": FindingType(
             Severity.WARNING,
@@ -388,6 +391,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "them is the default tenant, as after a forgotten --tenant."
             ),
             degrades_cluster=False,
+            is_about_setup=True,
         ),
         "rotation-unfinished": FindingType(
             Severity.WARNING,
@@ -440,7 +444,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "this warning ends an hour after the last lost line"
             ),
             cause="The node could not write to `log.access`, and has served the requests anyway.",
-            degrades_cluster=False,
         ),
         "access-log-off": FindingType(
             Severity.WARNING,
@@ -460,19 +463,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "`stele cluster new NAME --node NODE=HOST`"
             ),
             cause="The cluster listens beyond loopback without TLS or tokens.",
-        ),
-        "any-host": FindingType(
-            Severity.WARNING,
-            symptom=(
-                "accepts any host name, so a web page could read and delete documents through DNS "
-                "rebinding"
-            ),
-            advice=(
-                "run `stele config set http.allowed_hosts '[]'`; if clients or proxies use domain "
-                "names, list those instead, such as stele.example.com"
-            ),
-            cause="The cluster has no authentication, and `http.allowed_hosts` is not set.",
-            degrades_cluster=False,
         ),
         "clock": FindingType(
             Severity.WARNING,
@@ -577,7 +567,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "Records failed their checksum, and no replica with an intact copy has responded "
                 "yet."
             ),
-            degrades_cluster=False,
         ),
         "damage-quarantined": FindingType(
             Severity.CRITICAL,
@@ -594,7 +583,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "Records failed their checksum. The other replicas have either purged these "
                 "documents or never received them, and the node cannot tell which."
             ),
-            degrades_cluster=False,
         ),
         "disk-unreadable": FindingType(
             Severity.WARNING,
@@ -617,7 +605,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "The same page failed its checksum in KEYS.0 and KEYS.1. The node checks every "
                 "row, and then rebuilds the page from the keys that still work."
             ),
-            degrades_cluster=False,
         ),
         "keys-lost": FindingType(
             Severity.WARNING,
@@ -632,7 +619,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "KEYS.0 and KEYS.1 are both corrupt, or partly outdated. A document without its "
                 "key counts as a corrupt record. Any other such row is dropped or written again."
             ),
-            degrades_cluster=False,
         ),
         "keys-repaired": FindingType(
             Severity.NOTE,
@@ -717,6 +703,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "The node file, or the node's own list of keys, would be in every copy of the "
                 "disk. See [encryption at rest](encryption.md)."
             ),
+            is_about_setup=True,
         ),
         "unwrapped": FindingType(
             Severity.NOTE,
@@ -739,7 +726,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "The database was set aside before its keys were wrapped, and the node never "
                 "changes it. Any copy of the disk reveals its content."
             ),
-            degrades_cluster=False,
         ),
         "unchecked-aside": FindingType(
             Severity.WARNING,
@@ -751,7 +737,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "The cluster is older than encryption at rest, and this database's key files are "
                 "missing, corrupt or unreadable. A copy of the disk may reveal its content."
             ),
-            degrades_cluster=False,
         ),
         "sealing": FindingType(
             Severity.NOTE,
@@ -832,7 +817,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=lambda v: f"check that these nodes are up, then run `stele repair {v['nodes']}`",
             cause="Anti-entropy rounds keep failing, or are too slow for the amount of data.",
-            degrades_cluster=False,
         ),
         "purge": FindingType(
             Severity.WARNING,
@@ -880,7 +864,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "the deadline, so run `stele config set lifecycle.erasure_deadline_s SECONDS`"
             ),
             cause="A full or slow disk, a wrong clock or replicas that are down delay erasure.",
-            degrades_cluster=False,
         ),
         "erasure-undelivered": FindingType(
             Severity.WARNING,
@@ -893,7 +876,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "A node keeps erased content until it receives the erasure, which waits in a hint, "
                 "an outbox or a pending repair."
             ),
-            degrades_cluster=False,
         ),
         "erasure-ahead": FindingType(
             Severity.WARNING,
@@ -906,7 +888,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "that date"
             ),
             cause="All clocks were ahead during an erasure, which covers documents up to its date.",
-            degrades_cluster=False,
         ),
         "erasure-limit": FindingType(
             Severity.WARNING,
@@ -946,6 +927,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "The file system does not overwrite a sealing key in place, or keeps a copy. See "
                 "[erasure and the disk](reference/erasure.md#erasure-and-the-disk)."
             ),
+            is_about_setup=True,
         ),
         "no-discard": FindingType(
             Severity.NOTE,
@@ -958,6 +940,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "Freed blocks keep old databases, and rows that were not sealed. Sealed rows stay "
                 "unreadable."
             ),
+            is_about_setup=True,
         ),
         "disk-unchecked": FindingType(
             Severity.NOTE,
@@ -969,6 +952,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "The data is on an overlay, a network share or an unknown file system, the node "
                 "cannot read /proc or /sys, or its directory has snapshots or a recycle bin."
             ),
+            is_about_setup=True,
         ),
         "unwiped": FindingType(
             Severity.WARNING,
@@ -1082,7 +1066,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             cause=(
                 "The node's disk was empty, corrupt or out of date, so its partitions are fenced."
             ),
-            degrades_cluster=False,
         ),
         "probation": FindingType(
             Severity.NOTE,
@@ -1102,7 +1085,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "writes that it acknowledged. This is a warning while a peer that it needs is "
                 "unreachable. See [probation](reference/failures.md#probation)."
             ),
-            degrades_cluster=False,
         ),
         "copies-silent": FindingType(
             Severity.CRITICAL,
@@ -1218,6 +1200,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice="to survive its loss, add two more, each with `stele add NODE=HOST`",
             cause="All nodes of this secure cluster have the same address.",
+            is_about_setup=True,
         ),
         "settings-unread": FindingType(
             Severity.NOTE,
@@ -1259,13 +1242,13 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             degrades_cluster=False,
         ),
         "backup": FindingType(
-            Severity.NOTE,
+            Severity.WARNING,
             symptom=lambda v: f"were last fully backed up {format_durations(v['for_s'])} ago",
-            advice="take a backup with `stele backup DIRECTORY`",
-            cause="No backup has completed for 26 hours.",
+            advice=f"take a backup with `stele backup DIRECTORY`; {_NO_BACKUP_ADVICE}",
+            cause="No backup has completed for 26 hours. This is only a note without `secure`.",
         ),
         "no-backup": FindingType(
-            Severity.NOTE,
+            Severity.WARNING,
             symptom=lambda v: (
                 "have a single copy, and no known complete backup"
                 if first_value(v.get("kind", "")) == "single"
@@ -1273,7 +1256,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=(
                 "take a backup with `stele backup DIRECTORY`; to keep it seconds behind, see "
-                '"Following" in docs/backup.md'
+                f'"Following" in docs/backup.md; {_NO_BACKUP_ADVICE}'
             ),
             advice_by_kind={
                 "chart": (
@@ -1282,7 +1265,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 ),
             },
             cause="The cluster holds documents, is secure or keeps a single copy, and no node "
-            "knows of a backup.",
+            "knows of a backup. This is only a note without `secure`.",
+            degrades_cluster=False,
+            is_about_setup=True,
         ),
         "backup-ahead": FindingType(
             Severity.CRITICAL,
@@ -1333,7 +1318,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             cause="The followed backup is over a minute behind, so new erasures do not become "
             "`backed_up`. The first update of a large cluster can take that long.",
-            degrades_cluster=False,
         ),
         "check-failed": FindingType(
             Severity.WARNING,
@@ -1357,18 +1341,26 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             "backup once all nodes are up. The finding also ends when `stele backup verify` "
             "passes. If the backup was removed instead, run `stele doctor` on its host, or verify "
             "its S3 URL once more.",
+        ),
+        "backup-same-disk": FindingType(
+            Severity.WARNING,
+            symptom="is a backup on the same file system as the data, and would be lost with it",
+            advice=lambda v: (
+                "mount its disk or share, or move the backup to another disk; to accept the risk, "
+                f"run `stele backup {first_value(v['arguments'])} --allow-same-disk`"
+            ),
+            cause="The backup of a secure host is older than this check, or the host was restored "
+            "from a local copy, or the target's share is not mounted.",
             degrades_cluster=False,
         ),
         "backup-unencrypted": FindingType(
-            Severity.NOTE,
+            Severity.WARNING,
             symptom="were last backed up without encryption",
             advice=(
                 "install backup.key wherever backups run, or give them the option --plaintext; "
                 'to create that key, see "Changing keys" in docs/reference/backup.md'
             ),
-            cause="The latest backup ran without a key file. This is a warning if "
-            "an earlier backup was encrypted.",
-            degrades_cluster=False,
+            cause="An earlier release took the latest backup without a key file.",
         ),
         "backup-recipient": FindingType(
             Severity.WARNING,
@@ -1378,7 +1370,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 'that file with the line "# removed: PUBLIC_KEY"; then run the backup again'
             ),
             cause="A backup ran with a key file that lacks one of its recipients.",
-            degrades_cluster=False,
         ),
     },
     "Regions and layout changes": {
@@ -1461,7 +1452,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "A region's watermark advances only as far as that of its slowest node. A node "
                 "that is down stops the watermark, even if it has no unsent writes."
             ),
-            degrades_cluster=False,
         ),
         "region-log": FindingType(
             Severity.WARNING,
@@ -1475,7 +1465,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "data"
             ),
             cause="Writes for an unreachable region are approaching `regions.outbox_bytes_max`.",
-            degrades_cluster=False,
         ),
         "region-owed": FindingType(
             Severity.NOTE,
@@ -1506,7 +1495,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"start {format_values(v['names'])}, or repair the network to these nodes"
             ),
             cause="Some nodes were unreachable when `stele region gone` ran.",
-            degrades_cluster=False,
         ),
         "region-gone-runs": FindingType(
             Severity.WARNING,
@@ -1529,6 +1517,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"{format_values(v['region'])}` once it has nodes again"
             ),
             cause="An operator ran `stele region gone`.",
+            is_about_setup=True,
         ),
         "layout": FindingType(
             Severity.NOTE,
@@ -1549,6 +1538,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice="add a node in another zone; `stele layout` lists the zones",
             cause="The region has fewer zones than copies.",
+            is_about_setup=True,
         ),
         "layout-waits": FindingType(
             Severity.WARNING,
@@ -1563,7 +1553,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "brief": lambda v: f"run `stele start {format_command_arguments(v['names'])}`"
             },
             cause="A layout change needs every member of the region, and a member is down.",
-            degrades_cluster=False,
         ),
         "layout-stuck": FindingType(
             Severity.WARNING,
@@ -1644,7 +1633,6 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "Its key files did not match its tables, its MANIFEST or CURRENT file was lost, or "
                 "an older release mistook an unfinished write for corruption."
             ),
-            degrades_cluster=False,
         ),
         "aside": FindingType(
             Severity.NOTE,

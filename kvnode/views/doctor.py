@@ -69,23 +69,25 @@ class ClusterHealth(Enum):
 
 
 def assess_cluster_health(
-    views: Sequence[NodeView], edge: LoadBalancerView | None = None
+    views: Sequence[NodeView],
+    edge: LoadBalancerView | None = None,
+    findings: Sequence[Finding] = (),
 ) -> ClusterHealth:
     """Return whether a cluster is OK, degraded or unreachable.
 
-    Scripts depend on this state, so its meaning is stable across releases. It reflects the problems
-    that members report about themselves, and whether the load balancer is ready. It ignores the
-    problems that ``diagnose`` infers by comparing nodes, such as a lagging region.
+    The state reflects the problems that members report about themselves, whether the load balancer
+    is ready, and ``findings``, which are those that ``diagnose`` infers by comparing nodes.
     """
     if not any(view.status for view in views):
         return ClusterHealth.UNREACHABLE
-    findings = diagnose_node_subset(
-        [view for view in views if view.state is not NodeState.NOT_MEMBER]
+    members = [view for view in views if view.state is not NodeState.NOT_MEMBER]
+    is_degraded = (
+        (edge is not None and edge.state is not NodeState.READY)
+        or any(finding.degrades_cluster for finding in diagnose_node_subset(members))
+        or any(finding.severity is Severity.CRITICAL for finding in findings)
+        or _has_degraded_member(views, findings)
     )
-    is_edge_ready = edge is None or edge.state is NodeState.READY
-    if is_edge_ready and not any(finding.degrades_cluster for finding in findings):
-        return ClusterHealth.OK
-    return ClusterHealth.DEGRADED
+    return ClusterHealth.DEGRADED if is_degraded else ClusterHealth.OK
 
 
 def _has_degraded_member(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
@@ -401,11 +403,15 @@ def _backup_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> It
     if not (settings.secure or is_single_copy):
         # A local cluster of several nodes is for experiments, and needs no backups.
         return
+    if not all(status.backup_required for status in statuses):
+        return
+    severity = Severity.WARNING if settings.secure else Severity.NOTE
     known_s = [status.backup_age_s for status in statuses if status.backup_age_s is not None]
     if known_s and min(known_s) >= _BACKUP_AGE_WARNING_S:
-        yield make_finding("backup", "documents", for_s=min(known_s))
+        yield make_finding("backup", "documents", severity=severity, for_s=min(known_s))
     elif not known_s and any(status.documents_estimate for status in statuses):
-        yield make_finding("no-backup", "documents", kind="single" if is_single_copy else "")
+        kind = "single" if is_single_copy else ""
+        yield make_finding("no-backup", "documents", severity=severity, kind=kind)
 
 
 def _backup_encryption_findings(views: Sequence[NodeView], *, is_secure: bool) -> Iterator[Finding]:
@@ -414,14 +420,12 @@ def _backup_encryption_findings(views: Sequence[NodeView], *, is_secure: bool) -
     if dropped := sorted({key for status in statuses for key in status.dropped_backup_recipients}):
         yield make_finding("backup-recipient", "documents", names=dropped)
     has_backup = any(status.backup_age_s is not None for status in statuses)
-    if has_backup and not any(
+    is_settled = any(
         status.backup_encrypted or status.backup_plaintext_intended for status in statuses
-    ):
-        if any(status.knows_an_encrypted_backup for status in statuses):
-            yield make_finding("backup-unencrypted", "documents", severity=Severity.WARNING)
-        elif is_secure:
-            # A warning would change the exit code for every cluster from before backups had keys.
-            yield make_finding("backup-unencrypted", "documents")
+    )
+    is_expected = is_secure or any(status.knows_an_encrypted_backup for status in statuses)
+    if has_backup and is_expected and not is_settled:
+        yield make_finding("backup-unencrypted", "documents")
 
 
 # Nodes that reject each other's handshakes, or are running but disconnected

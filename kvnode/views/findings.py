@@ -53,9 +53,15 @@ class Finding(msgspec.Struct, frozen=True):
     def degrades_cluster(self) -> bool:
         """Whether this finding makes the cluster's state "degraded" instead of "ok"."""
         entry = FINDING_TYPES_BY_CODE.get(self.code)
-        if entry is None or entry.degrades_cluster is None:
+        if entry is None or entry.degrades_cluster is None or self.severity is Severity.CRITICAL:
             return self.severity is not Severity.NOTE
         return entry.degrades_cluster
+
+    @property
+    def is_setup_note(self) -> bool:
+        """Whether this is a note that an operator needs to read only once."""
+        entry = FINDING_TYPES_BY_CODE.get(self.code)
+        return self.severity is Severity.NOTE and entry is not None and entry.is_about_setup
 
 
 class FindingMessage(NamedTuple):

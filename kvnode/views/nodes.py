@@ -224,6 +224,8 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     #: Whether that backup was taken with ``--plaintext``.
     backup_plaintext_intended: bool = False
     knows_an_encrypted_backup: bool = False
+    #: The setting ``lifecycle.backup_required``.
+    backup_required: bool = True
     #: The public keys that a backup has lost without the operator's confirmation.
     dropped_backup_recipients: list[str] = []
     #: The locations of the backups in which a command has found damage.

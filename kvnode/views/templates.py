@@ -124,9 +124,12 @@ class FindingType(NamedTuple):
     advice_by_kind: Mapping[str, Template] = {}
     #: Whether the symptom describes the finding's nodes as a group rather than each of them.
     symptom_is_about_node_group: bool = False
-    #: Whether the finding makes the cluster's state "degraded". By default all but notes do.
-    #: Scripts depend on the state, so this must not change for a released code.
+    #: Whether the finding makes the cluster's state "degraded". By default all but notes do, and a
+    #: critical one always does. A warning is exempt only while the cluster has all its copies and
+    #: keeps its promises: it is about speed, the setup, past damage, or work that can be planned.
     degrades_cluster: bool | None = None
+    #: Whether a note lasts as long as the setup, which the operator may be unable to change.
+    is_about_setup: bool = False
 
 
 def as_list[Value](value: Value | Sequence[Value]) -> list[Value]:

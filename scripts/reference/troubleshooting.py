@@ -70,11 +70,12 @@ The doctor prints each finding's code in brackets. Names and numbers below are e
 """
 _DEGRADED: Final = """
 `stele status` reports the cluster as degraded, and exits with 1, if a member or the load balancer
-is not ready, if a member suspects or cannot reach another member of its region, or if a member
-reports a warning or a critical finding. These findings never change the state by themselves:
+is not ready, if a member suspects or cannot reach another, or if there is a critical finding or a
+warning. Only the warnings about nodes that are not members, and these about speed, the setup, past
+damage and work that you can plan, leave the state as it is:
 {tolerated}.
-Neither do broken links between single nodes of different regions, nor the problems of nodes that
-are not members. Use `stele doctor` to see them all. A node that is down or not ready is only a
+`stele doctor` fails for them too. It shows a note about the setup only once, unless you pass
+`--all`. A node that is down or not ready is only a
 warning while so few nodes of its region are out that every document keeps a majority of replicas.
 """
 _COMMON_SITUATIONS: Final = (

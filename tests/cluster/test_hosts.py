@@ -41,6 +41,9 @@ def test_commands_work_against_a_remote_cluster(hosts):
     assert hosts.stele("get", document) == "hello"
     assert '"deleted": true' in hosts.stele("rm", document, "-o", "json")
     assert "https://127.0.1.1:" in hosts.stele("status")
+    hosts.stele("put", content=b"has no backup")
+    assert "[no-backup]" in hosts.stele("doctor", exit_code=1)
+    hosts.stele("config", "set", "lifecycle.backup_required", "false")
 
     def is_healthy():
         findings = json.loads(hosts.stele("doctor", "-o", "json", exit_code=None))["findings"]

@@ -173,6 +173,7 @@ def test_served_node_grows_into_three_hosts_under_load(tmp_path):
             old_store.close()
             app.store.close()
         assert [error for store, error in app.failures if store is not old_store] == []
+        site.stele("config", "set", "lifecycle.backup_required", "false", "--cluster", "prod")
         site.stele("doctor", "--cluster", "prod")
         assert "complete      yes" in site.stele("erase", "--subject", "ann", "--cluster", "prod")
         storage = read_cluster_file(tmp_path / "prod/a1.stele").storage

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from cluster.planner import plan_cluster
 from kvnode.config.clusterfile import override_settings
 from kvnode.errors import ConfigError
@@ -89,9 +88,10 @@ def test_operations_port_accepts_listed_names_but_no_wildcard(insecure):
     assert hosts.allows("192.0.2.1") == insecure
 
 
-def test_secure_cluster_file_gets_no_key_that_would_prevent_a_rollback():
-    settings, _ = plan_secure_cluster("ab" * 16, [parse_host_spec("a1=127.0.0.1")])
-    assert settings.http.allowed_hosts is None
+def test_cluster_file_without_a_list_accepts_no_foreign_name():
+    """Regression: files of early releases lack the key, and were open to DNS rebinding."""
+    assert not hosts_of().allows("attacker.example")
+    assert hosts_of().allows("localhost")
 
 
 @one_loop
@@ -129,9 +129,8 @@ async def test_foreign_host_is_rejected_on_every_route_and_has_no_effect(core):
 
 
 @one_loop
-@pytest.mark.parametrize("allowed_hosts", [None, ("*",)])
-async def test_any_host_is_served_if_the_setting_is_absent_or_a_wildcard(allowed_hosts):
-    async with serving(http=HttpSettings(allowed_hosts=allowed_hosts)) as served:
+async def test_any_host_is_served_with_a_wildcard():
+    async with serving(http=HttpSettings(allowed_hosts=("*",))) as served:
         assert (await served.call("POST", "/documents", BODY)).status == 201
 
 

@@ -242,7 +242,7 @@ def draw_settings(features, chance):
             compare_interval_s=5.0,
         ),
     )
-    return replace(settings, http=HttpSettings(allowed_hosts=(), request_timeout_ms=2000))
+    return replace(settings, http=HttpSettings(request_timeout_ms=2000))
 
 
 def needs_antientropy(features):

@@ -93,7 +93,7 @@ def test_the_nightly_check_records_its_failure_for_the_doctor(tmp_path):
     check = timer_units("/bin/stele", marker.parents[1], "s3://bucket")["stele-check.service"]
     assert [words[2:] for words in values(check, "ExecStart")] == [
         ["backup", "verify", "s3://bucket"],
-        ["doctor"],
+        ["doctor", "--all"],
     ]
     assert values(check, "EnvironmentFile") == [["-/etc/stele/s3.env"]]
     assert not values(check, "WantedBy")

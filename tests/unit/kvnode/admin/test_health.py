@@ -14,7 +14,6 @@ from cluster.hosts.files import ClusterFiles, create_cluster_directory
 from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from kvnode.admin.health import (
     PURGE_STUCK_AFTER_S,
-    CheckSeverity,
     _build_check_result,
     findings_by_check,
 )
@@ -24,7 +23,7 @@ from kvnode.security import listener
 from kvnode.security.identity import CERTIFICATE_VALIDITY_DAYS
 from kvnode.services.repair.sealing import SealingStatus
 from kvnode.storage.mounts import MediumRisk
-from kvnode.topology.settings import ClusterSettings, HttpSettings, NodeSettings
+from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.catalog import FINDING_TYPES_BY_CATEGORY, FINDING_TYPES_BY_CODE, FindingCode
 from kvnode.views.expiry import CertificateWarning, certificate_findings
 from kvnode.views.findings import (
@@ -66,9 +65,7 @@ def node():
         own_settings=Fake(id="a1"),
         region="a",
         clock=Fake(now_ms=lambda: NOW_MS, wall_ms=lambda: NOW_MS, monotonic_s=lambda: 1e6),
-        settings=ClusterSettings(
-            cluster_id="ab" * 16, http=HttpSettings(allowed_hosts=()), node=()
-        ),
+        settings=ClusterSettings(cluster_id="ab" * 16, node=()),
         capacity=Fake(shortage_warnings={}),
         config=Fake(keys_awaiting_restart=[], problems={}),
         certificates=None,
@@ -272,20 +269,6 @@ def test_each_fault_produces_the_expected_finding_code(changes, code, severity, 
             place = getattr(place, name)
         setattr(place, last, value)
     assert seen_in(its) == ([(code, ["a1"], Severity(severity), values)] if code else [])
-
-
-@pytest.mark.parametrize(
-    ("secure", "allowed_hosts", "warns"),
-    [(False, None, True), (False, (), False), (False, ("*",), False), (True, None, False)],
-)
-def test_cluster_that_accepts_any_host_by_default_gets_a_warning(secure, allowed_hosts, warns):
-    """An upgrade must not turn the result of `stele status` into "degraded"."""
-    its, http = node(), HttpSettings(allowed_hosts=allowed_hosts)
-    its.settings = ClusterSettings(cluster_id="ab" * 16, secure=secure, http=http, node=())
-    assert seen_in(its) == [("any-host", ["a1"], Severity.WARNING, {})] * warns
-    findings = findings_by_check(its)["any-host"]
-    assert not any(finding.degrades_cluster for finding in findings)
-    assert _build_check_result(its, "any-host", findings).severity is CheckSeverity.NOTE
 
 
 def test_node_that_blocks_the_purge_of_many_partitions_produces_a_single_finding():

@@ -44,7 +44,7 @@ KNOWN_BEFORE = {
     "regions": "outbox_bytes_max batch_bytes_max ship_interval_s compare_interval_s",
     "gossip": "interval_s",
     "http": "request_timeout_ms header_timeout_s body_timeout_s idle_timeout_s connections_max "
-    "requests_max memory_bytes_max cors_origins trusted_proxies",
+    "requests_max memory_bytes_max allowed_hosts cors_origins trusted_proxies",
     "redis": "enabled port_offset read_consistency write_consistency",
     "trace": "sample_ratio per_s_max slow_ms otlp_endpoint otlp_queue_max",
     "log": "documents_per_s access",

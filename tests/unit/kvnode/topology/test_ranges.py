@@ -7,14 +7,17 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
+from cluster.directory import ClusterDirectory
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
 from cluster.edge.policy import LOAD_BALANCER_KEYS, connections_per_node_max
+from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.overrides import DEFAULT_BY_KEY, KIND_BY_KEY, values_by_key, with_values
 from kvnode.config.running import RunningSettings
+from kvnode.config.template import render_cluster_file
 from kvnode.errors import ConfigError
 from kvnode.topology.ranges import RANGES_BY_KEY, with_http_limits
-from kvnode.topology.settings import COPIES_KEY, COPIES_MAX, NODES_MAX, EdgeSettings
+from kvnode.topology.settings import COPIES_KEY, COPIES_MAX, NODES_MAX, EdgeSettings, GossipSettings
 from kvnode.views.settings import settings_findings
 from scripts.stage import balancers
 from tests.support.commands import stele
@@ -103,3 +106,22 @@ def test_load_balancer_accepts_the_limits_and_values_stored_beyond_them(name, en
     command = [balancers._find_program(name), *options, file]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr[-2000:]
+
+
+def test_files_beyond_the_limits_fail_the_check_and_create_no_cluster_but_still_load(
+    capsys, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "new.toml").write_text("[gossip]\ninterval_s = 5000\n")
+    old = replace(planned({"a": 3}), gossip=GossipSettings(interval_s=5000))
+    (tmp_path / "old.toml").write_text(render_cluster_file(old))
+    for words in (
+        "config check new.toml",
+        "config check old.toml",
+        "cluster new prod --node a1=127.0.0.1 --config new.toml",
+        "serve prod --config new.toml --prepare-only",
+    ):
+        _, errors = stele(capsys, *words.split(), exit_code=2)
+        assert "gossip.interval_s = 5000 is invalid" in errors
+    assert not ClusterDirectory(tmp_path / "prod").has_cluster()
+    assert read_cluster_file(tmp_path / "old.toml") == old

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from cluster.planner import plan_cluster
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
+from kvnode.views.catalog import FINDING_TYPES_BY_CODE
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView
 from kvnode.views.doctor import (
     ClusterHealth,
@@ -208,7 +209,11 @@ def test_outdated_backup_is_reported_only_in_a_secure_cluster(ages_s, code):
     for name, age_s in zip(views, ages_s, strict=True):
         says(views, name, backup_age_s=age_s, backup_encrypted=True, documents_estimate=5)
     assert findings(views) == []
-    assert [one.code for one in findings(views, replace(SETTINGS, secure=True))] == code
+    found = findings(views, replace(SETTINGS, secure=True))
+    assert [(one.code, one.severity) for one in found] == [(name, WARNING) for name in code]
+    for name in views:
+        says(views, name, backup_age_s=ages_s[1], backup_encrypted=True, backup_required=False)
+    assert findings(views, replace(SETTINGS, secure=True)) == []
 
 
 def test_single_copy_without_a_backup_is_a_note_even_in_a_local_cluster():
@@ -530,7 +535,7 @@ def state(views, edge=None):
         ({"findings": [make_finding("damage", "a1", count=1)]}, ClusterHealth.OK),
         (
             {"findings": [make_finding("damage-left", "a1", count=2, replaced=1)]},
-            ClusterHealth.OK,
+            ClusterHealth.DEGRADED,
         ),
         ({"members": [MemberView("a2", "dead")]}, ClusterHealth.DEGRADED),
         (
@@ -547,14 +552,24 @@ def test_cluster_state_is_derived_from_the_findings(changes, expected):
 
 @pytest.mark.parametrize(
     ("code", "changes"),
-    [("links", {"disconnected_s_by_peer": {"b1": 60.0}}), ("rebuild", {"fenced_partitions": [0]})],
+    [
+        ("links", {"disconnected_s_by_peer": {"b1": 60.0}}),
+        ("rebuild", {"fenced_partitions": [0]}),
+        ("backup-damaged", {"damaged_backups": ["/backup"]}),
+        ("backup-lagging", {"followed_backup": FollowedBackupView("id", 900)}),
+    ],
 )
-def test_warnings_about_differences_between_nodes_do_not_degrade_the_cluster_state(code, changes):
-    """Scripts depend on the exit code of `stele status`, which earlier releases set to 0 here."""
+def test_problems_that_show_only_across_nodes_degrade_the_cluster_state(code, changes):
     views = sound(TWO)
     says(views, "a1", **changes)
-    assert [(found.code, found.severity) for found in findings(views, TWO)] == [(code, WARNING)]
-    assert state(views) is ClusterHealth.OK
+    found = findings(views, TWO)
+    assert [finding.code for finding in found] == [code]
+    assert assess_cluster_health([*views.values()], None, found) is ClusterHealth.DEGRADED
+
+
+@pytest.mark.parametrize("code", FINDING_TYPES_BY_CODE)
+def test_critical_finding_always_degrades_the_cluster_state(code):
+    assert make_finding(code, "a1", severity=CRITICAL).degrades_cluster
 
 
 @pytest.mark.parametrize("edge_state", [NodeState.READY, NodeState.NOT_READY, NodeState.DOWN])

@@ -22,6 +22,8 @@ Rules
    would keep its content, and not every server lists such uploads reliably.
 6. boto3 reads a file of credentials once for each client. So the client is replaced after every
    error other than a missing object.
+7. A request outlasts a brief outage (``cluster.backup.storage.s3_outages``). A download that breaks
+   off starts again, which boto3 does not do.
 """
 
 import base64
@@ -44,7 +46,13 @@ from boto3.exceptions import Boto3Error
 from boto3.s3.transfer import TransferConfig
 from botocore.awsrequest import AWSRequest
 from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
+from botocore.exceptions import (
+    BotoCoreError,
+    ClientError,
+    HTTPClientError,
+    IncompleteReadError,
+    NoCredentialsError,
+)
 
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.steps import Steps
@@ -58,8 +66,14 @@ from cluster.backup.storage.backends import (
 )
 from cluster.backup.storage.local_copies import LocalCopies
 from cluster.backup.storage.s3_advice import advice_for_exception, advice_for_response
-from cluster.backup.storage.s3_conditions import Conditions, is_rejected_condition, probe_conditions
+from cluster.backup.storage.s3_conditions import (
+    Conditions,
+    is_rejected_condition,
+    probe_conditions,
+    was_retried,
+)
 from cluster.backup.storage.s3_leftovers import LeftoverRemover
+from cluster.backup.storage.s3_outages import OutageRetries
 from cluster.spool import Spool
 from kvnode.runtime.system import SystemClock
 
@@ -76,6 +90,8 @@ _CLIENT_CONFIG: Final = Config(
 #: Without threads, a transfer holds one chunk in memory and stops at once on Ctrl-C. S3 accepts up
 #: to 5 GB in one request (rule 5).
 _TRANSFER_CONFIG: Final = TransferConfig(use_threads=False, multipart_threshold=5 * 10**9)
+_DOWNLOAD_RESTARTS_MAX: Final = 3
+_SLOW_PROBE_PAUSE_S: Final = 1.1
 _NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
 #: Each lock deletes this many expired ones, so that those which cannot be deleted cost little.
 _EXPIRED_LOCKS_PER_LOCK_MAX: Final = 4
@@ -127,6 +143,7 @@ class S3(RemoteStorage):
         check = partial(S3._require_lock_for_attempt, weakref.proxy(self))
         for operation in ("PutObject", "CompleteMultipartUpload", "DeleteObject"):
             client.meta.events.register(f"request-created.s3.{operation}", check)
+        client.meta.events.register("needs-retry.s3", OutageRetries().pause_s)
         if uses_md5:
             # ``upload_fileobj`` has no argument for the checksum of each part.
             for operation in ("PutObject", "UploadPart"):
@@ -163,23 +180,33 @@ class S3(RemoteStorage):
         return True
 
     def _download(self, name: str) -> Spool:
-        # Readers keep a file of each layer open for a long time, and an idle download would time
-        # out.
-        file = Spool()
+        where = self._bucket_and_key_arguments(name)
         try:
             with self._translate_errors(name):
-                response = self._client.get_object(**self._bucket_and_key_arguments(name))
-                body = response["Body"]
-                with body:
-                    file.writelines(iter(lambda: body.read(1024 * 1024), b""))
+                for _ in range(_DOWNLOAD_RESTARTS_MAX):
+                    # A failure of the request itself has been retried already.
+                    response = self._client.get_object(**where)
+                    with suppress(HTTPClientError, IncompleteReadError):
+                        return self._read_body(name, response)
+                return self._read_body(name, self._client.get_object(**where))
+        except FileNotFoundError:
+            if name == MANIFEST_FILE:
+                self._manifest = self._manifest_etag = None
+            raise
+
+    def _read_body(self, name: str, response: Mapping[str, Any]) -> Spool:
+        # Readers keep a file of each layer open for a long time, and an idle download would time
+        # out.
+        file, body = Spool(), response["Body"]
+        try:
+            with body:
+                file.writelines(iter(lambda: body.read(1024 * 1024), b""))
             if name == MANIFEST_FILE:
                 file.seek(0)
                 self._manifest, self._manifest_etag = file.read(), response.get("ETag")
             file.seek(0)
-        except BaseException as error:
+        except BaseException:
             file.close()
-            if name == MANIFEST_FILE and isinstance(error, FileNotFoundError):
-                self._manifest = self._manifest_etag = None
             raise
         return file
 
@@ -227,19 +254,34 @@ class S3(RemoteStorage):
         return put(conditions, response.get("ETag"), is_new=stored is None)
 
     def _tested_conditions(self) -> Conditions:
-        """Test the server once, on an object that is cleaned up like a lock."""
+        """Test the server once."""
         if self._conditions is None:
-            name = self._own_lock_prefix + secrets.token_hex(8)
-            where = self._bucket_and_key_arguments(name)
-            try:
-                with self._translate_errors(name):
-                    put = partial(self._client.put_object, **where, Body=b"")
-                    self._conditions = probe_conditions(put)
-            finally:
-                # An object that can't be deleted expires.
-                with suppress(OSError):
-                    self._delete(name)
+            with self._translate_errors(_LOCK_PREFIX):
+                try:
+                    self._conditions = self._probe(pause_s=0)
+                except ClientError as error:
+                    if not was_retried(error):
+                        raise
+                    # A server that accepts one write a second to a key causes such retries.
+                    self._conditions = self._probe(pause_s=_SLOW_PROBE_PAUSE_S)
         return self._conditions
+
+    def _probe(self, *, pause_s: float) -> Conditions:
+        """Test the conditions on an object that is cleaned up like a lock."""
+        name = self._own_lock_prefix + secrets.token_hex(8)
+
+        def put(**condition: str) -> Mapping[str, Any]:
+            time.sleep(pause_s)
+            where = self._bucket_and_key_arguments(name)
+            response: Mapping[str, Any] = self._client.put_object(**where, Body=b"", **condition)
+            return response
+
+        try:
+            return probe_conditions(put)
+        finally:
+            # An object that can't be deleted expires.
+            with suppress(OSError):
+                self._delete(name)
 
     def top_level_names(self) -> set[str]:
         # Web consoles create an empty object for a "folder", whose name here is "".

@@ -38,6 +38,10 @@ def is_rejected_condition(error: ClientError) -> bool:
     return error.response.get("ResponseMetadata", {}).get("HTTPStatusCode") in _REJECTED_STATUSES
 
 
+def was_retried(error: ClientError) -> bool:
+    return bool(error.response.get("ResponseMetadata", {}).get("RetryAttempts"))
+
+
 def probe_conditions(put: Callable[..., Mapping[str, Any]]) -> Conditions:
     """Try each condition with ``put``, which writes one new object. Raises boto3's errors."""
 
@@ -46,9 +50,7 @@ def probe_conditions(put: Callable[..., Mapping[str, Any]]) -> Conditions:
             return put(**condition)
         except ClientError as error:
             # The rejection of a retry proves nothing, because the first attempt may have worked.
-            if not is_rejected_condition(error) or error.response["ResponseMetadata"].get(
-                "RetryAttempts"
-            ):
+            if not is_rejected_condition(error) or was_retried(error):
                 raise
             return None
 

@@ -11,6 +11,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from random import Random
 
 import pytest
+from botocore.awsrequest import AWSResponse
+from urllib3 import HTTPResponse
 
 from cluster.backup.locations import storage_at
 from cluster.backup.storage.backends import BackupLocked
@@ -219,3 +221,38 @@ def test_rotated_credentials_are_read_once_the_old_ones_are_rejected(
     storage._put_lock(".locks/1")
     signers = [headers["Authorization"].split("=")[1].split("/")[0] for headers, _ in uploads]
     assert signers == ["old", "new"]
+
+
+@pytest.mark.parametrize("fault", ["refused", 429, 503, "cut"])
+@pytest.mark.parametrize(
+    ("has_responded", "outage_s", "is_survived"),
+    [(False, 5, True), (False, 15, False), (True, 15, True), (True, 60, False)],
+)
+def test_download_outlasts_a_brief_outage(
+    uploads, monkeypatch, fault, has_responded, outage_s, is_survived
+):
+    """Regression: an outage of one second failed a restore."""
+
+    def respond(request, **_):
+        status, body, size = 200, b"content", 7
+        if fault == "cut" and not cuts:
+            cuts.append(body := body[:3])
+        elif sum(pauses_s) < outage_s:
+            if fault in ("refused", "cut"):
+                raise errors.EndpointConnectionError(endpoint_url=request.url)
+            status, body, size = fault, b"", 0
+        raw = HTTPResponse(io.BytesIO(body), preload_content=False)
+        return AWSResponse(request.url, status, {"content-length": str(size)}, raw)
+
+    storage, pauses_s, cuts = storage_at("s3://bucket/prod"), [], []
+    if has_responded:
+        storage._put_lock(".locks/1")
+    storage._client.meta.events.register("before-send.s3", respond)
+    monkeypatch.setattr(time, "sleep", pauses_s.append)
+    monkeypatch.setattr("cluster.backup.storage.s3_outages.monotonic", lambda: sum(pauses_s))
+    if is_survived or (fault == "cut" and outage_s == 15):
+        with storage.open("1.records/000.index") as file:
+            assert file.read() == b"content"
+    else:
+        with pytest.raises(OSError, match="s3://bucket/prod/1"):
+            storage.open("1.records/000.index")

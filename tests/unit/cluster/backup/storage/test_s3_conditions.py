@@ -1,5 +1,6 @@
 """A manifest has a condition wherever the server allows one, and a follower warns otherwise."""
 
+import time
 from contextlib import suppress
 from io import BytesIO
 
@@ -180,8 +181,29 @@ def test_check_that_is_disturbed_fails_and_is_repeated(monkeypatch, error):
     bucket = Server()
     storage, put = buckets.storage_in(monkeypatch, bucket), bucket.put_object
     bucket.put_object = fail_after_the_first
+    monkeypatch.setattr(time, "sleep", lambda _: None)
     with pytest.raises(OSError, match="s3://bucket/prod"):
         storage.find_weakness()
     bucket.put_object = put
     assert not storage.find_weakness()
+    assert not bucket.current()
+
+
+@pytest.mark.parametrize("kind", [*WITH_IF_MATCH, always(200), always(501)])
+def test_check_works_on_a_server_that_accepts_one_write_a_second_to_a_key(monkeypatch, kind):
+    def throttle(**arguments):
+        """boto3 retries the write that was too early, and reports that it has."""
+        is_early = sum(pauses_s) - written_s.get(arguments["Key"], -1) < 1
+        written_s[arguments["Key"]] = sum(pauses_s)
+        try:
+            return put(**arguments)
+        except errors.ClientError as error:
+            error.response["ResponseMetadata"]["RetryAttempts"] = int(is_early)
+            raise
+
+    bucket, pauses_s, written_s = kind(), [], {}
+    storage, put = buckets.storage_in(monkeypatch, bucket), bucket.put_object
+    bucket.put_object = throttle
+    monkeypatch.setattr(time, "sleep", pauses_s.append)
+    assert (not storage.find_weakness()) == (kind in WITH_IF_MATCH)
     assert not bucket.current()

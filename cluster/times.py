@@ -3,7 +3,7 @@
 Rules
 -----
 1. A time without a zone is in UTC, so that a command means the same on every host. If it
-   counts from today, and this host has another date than UTC, the time has a *caveat*.
+   counts from today, and this host has another date than UTC, rule 2 applies.
 2. A spelling with two plausible meanings is rejected, and the error shows how to write each.
 3. A duration without a sign counts back from now, unless the option expects a future time.
 """
@@ -85,8 +85,6 @@ class Time:
     is_relative: bool = False
     #: Whether it is in UTC only because it names no zone (rule 1).
     lacks_zone: bool = False
-    #: A warning that it may have been meant differently (rule 1).
-    caveat: str = ""
 
 
 def parse_time(text: str, now_ms: int, *, is_future: bool = False) -> Time:
@@ -196,7 +194,7 @@ def _parse_calendar(typed: str, text: str, now_ms: int) -> Time:
     """Parse a day, a time of day or both, and their zone. Errors quote ``typed``."""
     if re.match(r"\d\d?([-/]\d|\.\d\d?\.)", text):
         raise _ambiguous(typed, "the day or the month may come first", "Write it as 2026-12-31")
-    day, caveat = _DAY.match(text), ""
+    day = _DAY.match(text)
     separator, rest = (text[day.end() :][:1], text[day.end() + 1 :]) if day else ("", text)
     clock = _CLOCK.match(rest)
     if separator.isdigit() or not (day or clock) or (separator and not (rest or separator in "Zz")):
@@ -222,12 +220,10 @@ def _parse_calendar(typed: str, text: str, now_ms: int) -> Time:
     else:
         calendar_day = now.astimezone(zone).date() + timedelta(days_from_today)
         if not zone_text and now.astimezone().date() != now.date():
-            caveat = (
-                f"today is {now.date()} in UTC, but {now.astimezone().date()} on this host. If you "
-                f"meant local time, write '{typed} local'."
-            )
+            reason = f"today is {now.date()} in UTC, but {now.astimezone().date()} on this host"
+            raise _ambiguous(typed, reason, f"Write '{typed} UTC' or '{typed} local'")
     at_ms = _in_zone(typed, datetime.combine(calendar_day, time_of_day), zone)
-    return Time(at_ms, days_from_today is not None, not zone_text, caveat)
+    return Time(at_ms, days_from_today is not None, not zone_text)
 
 
 def _may_be_offset(text: str) -> bool:

@@ -70,7 +70,7 @@ def follow_cluster(
     )
     report = _Reporter(call, target, follower).report
     if not follow_until_signal(follower, call.cluster, key_file, interval_s, report):
-        print_stderr(f"stele: the last update of {target} failed, so it may lack recent changes.")
+        raise CommandError(f"the last update of {target} failed, so it may lack recent changes.")
 
 
 def _open_target(call: Invocation, target: str, keys: BackupKeys) -> Storage:

@@ -20,12 +20,11 @@ from cluster.commands.options import (
 )
 from cluster.commands.status import print_start_or_stop_result
 from cluster.directory import FIRST_NODE, ClusterDirectory, has_database
-from cluster.errors import CommandError, translate_keyboard_interrupt
+from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.local import launch, processes, served
 from cluster.local.restoring import set_database_aside
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
 from cluster.local.survey import explain_stuck_startup
-from cluster.terminal import print_stderr
 from kvnode.views import routes
 from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
@@ -43,6 +42,14 @@ def replace(
         bool,
         typer.Option(
             "--in-place", help="Rebuild running nodes from their peers, without stopping them."
+        ),
+    ] = False,
+    allows_second_takes: Annotated[
+        bool,
+        typer.Option(
+            "--allow-second-takes",
+            help="Replace most replicas of a region that was not declared gone. Its last takes may "
+            "then succeed again.",
         ),
     ] = False,
     wait: WaitOption = True,
@@ -66,7 +73,8 @@ def replace(
         return
     unready: Sequence[StartingProcess] = ()
     rebuilt, ready = list(nodes), ""
-    _warn_of_lost_takes(call.cluster, {node.partition("=")[0] for node in nodes})
+    if not allows_second_takes:
+        _reject_loss_of_takes(call.cluster, {node.partition("=")[0] for node in nodes})
     if in_place:
         for node in call.cluster.nodes_named(nodes):
             job = {node.id: call.cluster.send(node, routes.REPLACE(node.id))}
@@ -172,8 +180,8 @@ def _report_start(call: Invocation, unready: Sequence[StartingProcess], obstacle
     print_start_or_stop_result(call, is_unfinished=bool(unready))
 
 
-def _warn_of_lost_takes(cluster: Cluster, replaced: Set[str]) -> None:
-    """Print how to void the tickets of each region that is about to be rebuilt from another."""
+def _reject_loss_of_takes(cluster: Cluster, replaced: Set[str]) -> None:
+    """Raise UsageError if a region would be rebuilt from another, with its tickets still valid."""
     if len({node.region for node in cluster.file.node}) < 2:
         return
     try:
@@ -186,13 +194,12 @@ def _warn_of_lost_takes(cluster: Cluster, replaced: Set[str]) -> None:
         if region not in (*states.gone_regions, *states.returning_regions) and any(
             2 * len(replaced & {*owners}) > len(owners) for owners in ring.owners
         ):
-            advice = (
-                f"stele: region {region} loses a majority of some replicas, and with them any take "
+            raise UsageError(
+                f"region {region} would lose a majority of some replicas, and with them any take "
                 "that it had not replicated yet. A secret or a document whose home it is could "
-                f"then be taken again. To prevent that, run `stele region gone {region} --yes` and "
-                f"then `stele region back {region}`, before the region serves clients."
+                f"then be taken again. First run `stele region gone {region} --yes` and `stele "
+                f"region back {region}`, or pass --allow-second-takes."
             )
-            print_stderr(cluster.var.add_cluster_option_to_commands(advice))
 
 
 def repair(

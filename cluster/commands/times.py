@@ -44,14 +44,12 @@ def _parse_option(text: str, *, is_future: bool) -> Time:
 
 
 def show_time(call: Reporter, option: str, given: Time | None) -> None:
-    """Print an option's time in UTC and in local time, and its caveat."""
+    """Print an option's time in UTC and in local time."""
     if given is None:
         return
     local = "" if is_local_time_utc(given.at_ms) else f", or {format_local(given.at_ms)} here"
     if not call.is_json:
         call.warn(f"{option} is {format_utc(given.at_ms)}{local}")
-    if given.caveat:
-        call.warn(f"stele: {given.caveat}")
 
 
 class Period(NamedTuple):
@@ -95,7 +93,7 @@ class Period(NamedTuple):
         """Return why the period may not be the intended one. ``now_ms`` is the cluster's time."""
         host_ms = _host_now_ms()
         now_ms = host_ms if now_ms is None else now_ms
-        warnings = [end.caveat for end in filter(None, self) if end.caveat]
+        warnings = list[str]()
         if self.until and self.until.at_ms <= self.since_ms:
             warnings.append("the period is empty. Pass the earlier time to --since.")
         elif self.since_ms > now_ms:

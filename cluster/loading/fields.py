@@ -9,9 +9,9 @@ Rules
    record every field.
 3. Any other field is an error, unless the user passed ``--column`` or names it with ``--ignore``.
    A dropped field is reported once per file.
-4. ``--column`` does not drop a field that seems to hold the key, tenant, expiry, encoding or media
-   type under another name. Keys are write-once, so a wrong document could not be corrected
-   afterwards. A field such as ``subject`` gets only a warning, because it may be an email's.
+4. ``--column`` does not drop a field that seems to hold the key, tenant, subjects, expiry, encoding
+   or media type under another name. Keys are write-once, so a wrong document could not be corrected
+   afterwards, and no erasure would find one without its subjects.
 5. Content that looks encoded is never decoded on a guess, and never stored on a guess either.
 6. A record may name its tenant. If the cluster has no tenants, ``--column`` drops that field as the
    application's own, except beside ``idempotency_key``, as in an export.
@@ -270,8 +270,6 @@ class RecordReader:
                 more = ", and perhaps others," * (len(reported) > _IGNORED_FIELD_WARNINGS_MAX)
                 warning = f"the {self._noun} {format_value(name)}{more} is not stored"
                 is_ignored = canonical_name(name) in self._ignored_names
-                if not is_ignored and meaning_suggested_by_name(name) == "subjects":
-                    warning += f"; {_SUBJECTS_ADVICE}"
                 if not is_ignored and canonical_name(name) == "home":
                     warning += f"; {_HOME_ADVICE}"
                 yield SkippedInput(record.position, warning)
@@ -315,10 +313,9 @@ class RecordReader:
             encoding = self._pop_encoding(fields, content_field)
             attributes = self._pop_attributes(fields)
             expiry, media_type = ttl or expires_at_ms, attributes.get("media_type")
-            self._check_unknown_fields(
-                fields,
-                {"key": key, "expiry": expiry, "media type": media_type, "tenant": tenant or None},
-            )
+            found = {"key": key, "expiry": expiry, "media type": media_type}
+            found |= {"tenant": tenant or None, "subjects": subjects or None}
+            self._check_unknown_fields(fields, found)
         if encoding is None and not str(key).startswith(EXPORT_KEY_PREFIX):
             _check_content_is_not_encoded(content_field, content)
         if encoding in (None, ContentEncoding.TEXT) and record.is_binary:
@@ -453,7 +450,7 @@ class RecordReader:
         """
         for name, value in fields.items():
             meaning = _suspected_meaning(name, value)
-            if meaning in ("", "subjects") or found.get(meaning) is not None:
+            if not meaning or found.get(meaning) is not None:
                 continue
             if meaning == "tenant" and self._options.default_tenant in (None, str(value)):
                 continue

@@ -108,5 +108,6 @@ def test_a_name_with_two_tenants_gets_warnings(node, tmp_path):
     assert "token-tenants" not in codes()
     for tenant in ("shop", "blog"):
         node.stele("token", "new", "each", "--tenant", tenant)
+    assert "Pass --tenant" in node.stele("token", "new", "each", exit_code=2)
     findings = json.loads(typed(["doctor", "-o", "json"], node.root)[1])["findings"]
     assert [each["severity"] for each in findings if each["code"] == "token-tenants"] == ["note"]

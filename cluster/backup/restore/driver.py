@@ -72,6 +72,8 @@ class RestoreOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     #: Whether to restore even if another id or secret loses keys, subjects or tenants.
     new_identity: bool = False
+    #: Whether a cluster without tokens may get the documents of a secure one.
+    insecure: bool = False
     #: Whether to restore the settings, members and copies. None means only into an empty cluster.
     configure: bool | None = None
     #: The restore fails after this long without progress.
@@ -123,16 +125,17 @@ def restore(cluster: Cluster, backup: Backup, options: RestoreOptions, output: R
     if not options.new_identity:
         require_same_identity(backup, info, losses, is_secure=cluster.is_secure)
     _reject_retired_credentials(manifest, info)
+    if manifest.secure and not (cluster.is_secure or options.insecure):
+        raise UsageError(
+            "nothing was restored, because the backup is of a secure cluster, but this one "
+            "requires no tokens, and serves no tenants. Start it with --secure. To serve the "
+            "documents to anyone who can reach it, pass --insecure."
+        )
 
     formats = manifest.cluster_format, info.cluster_format
     if restore_format(cluster, output, *formats, may_change=options.configure is not False):
         info = cluster.send_to_any(routes.BACKUP_INFO())
     check_record_version_supported(info, manifest.record_version)
-    if manifest.secure and not cluster.is_secure:
-        output.warn(
-            "stele: the backup is of a secure cluster, but this one requires no tokens, and "
-            "serves no tenants. To change that, start it with --secure."
-        )
     has_access = _restore_revocations_and_quotas(cluster, output, manifest.access)
     configuration = restore_configuration(cluster, output, manifest, options.configure)
     trust_empty_founders(cluster)

@@ -104,7 +104,7 @@ def test_each_spelling_gives_the_intended_time_or_a_clear_error(zone):
         for text, utc in ACCEPTED.items():
             expected = utc if isinstance(utc, str) else utc[ZONES.index(zone)]
             found = parse_time(text, NOW_MS)
-            assert (text, found.at_ms, found.caveat) == (text, ms(expected), "")
+            assert (text, found.at_ms) == (text, ms(expected))
         for text, message in REJECTED.items():
             with pytest.raises(InvalidTime, match=re.escape(message)):
                 parse_time(text, NOW_MS)
@@ -131,18 +131,14 @@ def test_local_time_during_a_change_of_the_clocks_is_rejected(text, word):
         parse_time(f"{text} 02:30 local", NOW_MS)
 
 
-@pytest.mark.parametrize(
-    ("text", "utc", "caveat"),
-    [
-        ("today", "2027-01-05T00:00", "2027-01-04 on this host"),
-        ("today local", "2027-01-04T08:00", None),
-    ],
-)
-def test_today_has_a_caveat_if_the_host_has_another_date(text, utc, caveat):
+@pytest.mark.parametrize("text", ["today", "yesterday", "14:30", "2pm", "tomorrow 14:30"])
+def test_time_that_counts_from_today_needs_a_zone_if_the_host_has_another_date(text):
+    now_ms = ms("2027-01-05T02:00")
     with in_zone(LOS_ANGELES):
-        found = parse_time(text, ms("2027-01-05T02:00"))
-    assert found.at_ms == ms(utc)
-    assert caveat in found.caveat if caveat else not found.caveat
+        with pytest.raises(InvalidTime, match="2027-01-04 on this host") as raised:
+            parse_time(text, now_ms)
+        utc, local = (parse_time(each, now_ms) for each in str(raised.value).split("'")[3::2])
+    assert utc.at_ms - local.at_ms == 16 * 3_600_000
 
 
 @given(

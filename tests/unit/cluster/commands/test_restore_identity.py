@@ -87,7 +87,7 @@ def test_restore_counts_lost_keys_and_tenants_before_it_sends_anything(
     for name, label in restore._IDENTITY_LOSS_LABELS.items():
         assert (f" {losses.get(name, 0)}  {label}" in out + err) == (name in losses)
 
-    out, _ = stele(capsys, "restore", str(backup), "--new-identity", "-o", "json")
+    out, _ = stele(capsys, "restore", str(backup), "--new-identity", "--insecure", "-o", "json")
     assert json.loads(out).items() >= (NO_LOSSES | losses).items()
 
 

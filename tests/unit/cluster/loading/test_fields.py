@@ -270,9 +270,9 @@ def test_advice_keeps_tenants_and_subjects(capsys, tmp_path, follow_advice, name
 
     owned = dump(name, {"content": "x", "tenant": "shop", "note": "n"})
     assert follow_advice(name, owned, "--cluster", str(tmp_path))[0]["tenant"] == "shop"
-    for field, right, code in (("subject", "subjects", 0), ("tenant_id", "tenant", 1)):
+    for field, right in (("subject", "subjects"), ("tenant_id", "tenant")):
         assert f"rename it to {right}; if not, pass --ignore {field}" in errors_of(field)
-        assert f"rename it to {right}" in errors_of(field, "--column=content", exit_code=code)
+        assert f"rename it to {right}" in errors_of(field, "--column=content", exit_code=1)
         assert "rename" not in errors_of(field, "--column=content", "--ignore", field, exit_code=0)
     errors_of("tenant_id", "--column=content", "--tenant=shop", exit_code=0)
 

@@ -63,3 +63,18 @@ def test_follower_resumes_only_after_a_whole_restore(tmp_path, monkeypatch, faul
         assert events == ["replay", "commit", *["follow"] * is_unattended]
     else:
         assert {"commit", "follow"}.isdisjoint(events)
+
+
+@pytest.mark.parametrize("insecure", [False, True])
+def test_cluster_without_tokens_gets_a_secure_backup_only_on_request(
+    tmp_path, monkeypatch, insecure
+):
+    path, sent = write_backup(tmp_path / "backup", []), []
+    write_manifest(path, replace(read_manifest(path), secure=True))
+    fake_admin_api(monkeypatch, lambda *_: INFO)
+    monkeypatch.setattr(driver, "trust_empty_founders", lambda _: None)
+    monkeypatch.setattr(driver, "send_documents", lambda *_: sent.append(1) or RestoreResult())
+    options = driver.RestoreOptions(insecure=insecure)
+    with nullcontext() if insecure else pytest.raises(CommandError, match="pass --insecure"):
+        driver.restore(cluster_of_file(SETTINGS), open_backup(path), options, Reporter())
+    assert bool(sent) == insecure

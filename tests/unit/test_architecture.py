@@ -143,7 +143,7 @@ WALL_CLOCK_READERS = {
 CROSS_CUTTING_TESTS = """
     kvnode/test_large_records.py kvnode/test_memory_limit.py kvnode/test_unsupported_records.py
     kvnode/test_expiry.py
-    test_architecture.py test_manual.py test_parsers.py test_plurals.py
+    test_architecture.py test_manual.py test_parsers.py test_plurals.py test_warnings.py
 """
 #: Run in one worker, so that the source is parsed only once.
 pytestmark = pytest.mark.xdist_group("the source")

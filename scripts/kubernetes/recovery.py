@@ -151,6 +151,7 @@ def _forget_region(survivor: Release) -> None:
     survivor.wait_until_healthy()
     with operator_shell(survivor) as shell:
         doctor.follow(survivor, shell, "unwiped")
+    survivor.stele("config", "set", "lifecycle.backup_required", "false")
     until("the doctor passes", partial(survivor.stele, "doctor"))
 
 

@@ -51,7 +51,8 @@ def test_surviving_region_keeps_serving_and_the_failed_region_catches_up_later(t
     two.start(*two.regions["b"])
     two.wait_replicated()
     two.wait_connected()
-    assert "ok: 6 of 6 nodes are ready" in two.stele("status").stdout
+    # The cluster is degraded until the regions have confirmed that they have caught up.
+    wait_until(lambda: "ok: 6 of 6 nodes are ready" in two.stele("status", exit_code=None).stdout)
     for document_id in (known, *meanwhile):
         assert read(two, "b1", document_id).status == 200
     assert read(two, "a1", last_words).status == 200

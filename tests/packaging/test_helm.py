@@ -271,7 +271,7 @@ def test_release_without_a_backup_tells_the_doctor_so_and_restarts_no_node():
     without, backed_up = rendered("backup.none=true"), rendered(S3)
     region = "existingSecret=identity", "region=eu", "regions.eu.namespace=prod"
     releases = map(controller_release, (without, backed_up, rendered(*region)))
-    assert [release.needs_backup for release in releases] == [False, True, True]
+    assert [release.needs_backup for release in releases] == [False, True, None]
     assert without["StatefulSet", "docs"]["spec"] == backed_up["StatefulSet", "docs"]["spec"]
     assert ("Deployment", "docs-follower") not in without
 

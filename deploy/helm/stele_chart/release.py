@@ -48,8 +48,8 @@ class Release:
     restore_from: str = ""
     #: The options of `stele restore` that follow from the `restore` value.
     restore_options: Sequence[str] = ()
-    #: False if the values state that the whole cluster runs without a backup.
-    needs_backup: bool = True
+    #: Whether the cluster should have a backup. None in a region without one, which cannot know.
+    needs_backup: bool | None = None
     #: The cluster format that an upgrade should be finalized to; 0 means do not finalize.
     finalize_format: int = 0
     #: The numbers of the last rotation to start, of the last to finish, and of the one to force.

@@ -122,7 +122,7 @@ controller, which is ready only when the empty cluster has all its members and c
   "identity_secret" ($v.restore.identitySecret | default "")
   "restore_from" ($v.restore.from | default "")
   "restore_options" (include "stele.restoreOptions" . | fromJsonArray)
-  "needs_backup" (not (and $v.backup.none (empty $v.regions)))
+  "needs_backup" (ternary true (ternary false nil (empty $v.regions)) (empty $v.backup.none))
   "finalize_format" (int $v.upgrade.finalizeFormat)
   "rotation_start" (int ($v.rotation).start)
   "rotation_finish" (int ($v.rotation).finish)

@@ -196,6 +196,7 @@ def running(request, tmp_path_factory):
     ) as made:
         made.start_all()
         made.stele("put", "-c", "all", content=b"kept")
+        made.stele("config", "set", "lifecycle.backup_required", "false")
         yield made
 
 
@@ -245,6 +246,7 @@ def test_document_that_is_too_large_is_accepted_after_the_advice_in_the_error(op
 
 def test_missing_backup_is_taken(secure):
     secure.stele("backup", "new-key", str(secure.var.backup_key_file))
+    secure.stele("config", "unset", "lifecycle.backup_required")
     target = "./backup --allow-same-disk"
     secure.follow(secure.wait_for("no known complete backup")[0], DIRECTORY=target)
     secure.wait_until_solved("no-backup")

@@ -3,12 +3,11 @@
 People run ``stele`` in their application's repository, where ``git add -A`` would stage both.
 """
 
-import os
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from kvnode.runtime.paths import is_file
+from kvnode.runtime.paths import is_file, lexists
 
 IGNORE_FILE: Final = ".gitignore"
 _HEADER: Final = "# Created by Stele, because this directory holds keys or documents.\n"
@@ -18,7 +17,7 @@ def create_ignore_file(directory: Path, patterns: Iterable[str] = ("*",)) -> Non
     """Create the directory's ignore file, unless it has one. Raises OSError."""
     from kvnode.storage.disk import replace_file  # noqa: PLC0415 (slow to import)
 
-    if not os.path.lexists(path := directory / IGNORE_FILE):
+    if not lexists(path := directory / IGNORE_FILE):
         replace_file(path, _HEADER + "".join(f"{pattern}\n" for pattern in patterns))
 
 

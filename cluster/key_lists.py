@@ -25,7 +25,7 @@ from kvnode.config.commands import quote_path
 from kvnode.config.key_list_format import format_key_list, looks_like_keys
 from kvnode.config.ownership import acting_as_owner
 from kvnode.config.secret import LOCAL_SECRET_FILE, file_permission_problem
-from kvnode.runtime.paths import exists, is_dir, is_file
+from kvnode.runtime.paths import exists, is_dir, is_file, lexists
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.sealing.node_keys import LISTED_KEYS_MAX, NODE_KEY_BYTES, NodeKey
 
@@ -42,7 +42,7 @@ class LockedKeyList:
         return _names_of(self._read())
 
     def create(self) -> None:
-        if os.path.lexists(self._path):
+        if lexists(self._path):
             raise UsageError(
                 f"{self._path} already exists, and was not changed. To put a new key first, run "
                 f"`stele node-keys add {quote_path(self._path)}`."
@@ -98,7 +98,7 @@ class LockedKeyList:
 
     def remove_draft(self) -> None:
         # A read-only file system rejects even the removal of a missing file.
-        if os.path.lexists(self._draft):
+        if lexists(self._draft):
             self._draft.unlink()
 
     def _require_first_key_of_service(self, keys: Sequence[bytes]) -> None:

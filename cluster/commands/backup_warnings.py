@@ -1,6 +1,5 @@
 """The warnings that a backup run and a follower both print."""
 
-import os
 import time
 
 from cluster.admin import api
@@ -10,6 +9,7 @@ from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.commands.options import Invocation
 from cluster.commands.restore_helm import advise_on_saving
 from cluster.terminal import print_stderr
+from kvnode.runtime.paths import lexists
 from kvnode.views.findings import describe_finding
 
 
@@ -28,7 +28,7 @@ def describe_risks(call: Invocation, target: str, manifest: Manifest) -> list[st
     lines = [describe_shared_disk(target, call.var) if target else ""]
     if release := call.var.helm_release:
         lines.append(advise_on_saving(release))
-    elif manifest.secure and not os.path.lexists(call.var.recovery_key_file):
+    elif manifest.secure and not lexists(call.var.recovery_key_file):
         lines.append(
             "a restore also needs the recovery key; unless you have saved it, run `stele backup "
             "recovery-key FILE` where ca.key is"

@@ -19,7 +19,7 @@ from cluster.local.processes import check_ports_free
 from cluster.local.supervisor import read_node_file
 from kvnode.config.key_list import credential_source, key_list_path
 from kvnode.config.ports import node_ports
-from kvnode.runtime.paths import exists
+from kvnode.runtime.paths import exists, files_like
 from kvnode.security.authority import issued_at_s
 from kvnode.security.contexts import client_context
 from kvnode.views.formatting import format_list
@@ -75,7 +75,9 @@ class JoinedHost:
         """A repeated command must not undo a renewal. Raises UsageError for another node's file."""
         with acting_as(owner_of(DATA_DIRECTORY)):
             is_served = ClusterDirectory(DATA_DIRECTORY).has_cluster()
-            databases = [path.name for path in DATA_DIRECTORY.glob("*") if has_database(path)]
+            databases = [
+                path.name for path in files_like(DATA_DIRECTORY, "*") if has_database(path)
+            ]
         if is_served or not {*databases} <= {*self._names}:
             raise self._other_node_error(given)
         with acting_as(owner_of(self.cluster.parent)):

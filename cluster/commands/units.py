@@ -26,6 +26,7 @@ from cluster.install.defaults import FAILED_CHECK_FILE, S3_FILE, TOKENS_DIRECTOR
 from cluster.local.supervisor import read_node_file
 from kvnode.config.key_list import credential_source, key_list_path
 from kvnode.config.ports import PORT_MAX
+from kvnode.runtime.paths import files_like, is_mount
 
 _TEMPLATES: Final = Path(members.__file__).parent
 #: The program path in the template of the nodes' unit.
@@ -138,10 +139,16 @@ def nodes_unit_text(program: str, file: Path, source: Path | None = None) -> str
             f"{DEFAULT_NODE_FILE}. The service takes ownership of the file's directory, so that "
             "directory must not be shared."
         )
-    disks = [
-        path for path in (DATA_DIRECTORY, *sorted(DATA_DIRECTORY.glob("*"))) if path.is_mount()
-    ]
+    disks = [*filter(is_mount, (DATA_DIRECTORY, *_listable_entries(DATA_DIRECTORY)))]
     return systemd_unit_text(program, file, disks, _credential_sources(source or file))
+
+
+def _listable_entries(directory: Path) -> list[Path]:
+    try:
+        return files_like(directory, "*")
+    except PermissionError:
+        # Any user may print the unit.
+        return []
 
 
 def _credential_sources(file: Path) -> list[Path]:
@@ -190,7 +197,7 @@ def serve_unit_text(
     """Return the unit that runs ``stele serve`` with further ``options``."""
     command = [program, "serve", str(directory), "--secure", "--no-token", *options]
     access = _access_to_data(directory)
-    if disks := list(filter(os.path.ismount, (directory, *directory.parents[:-1]))):
+    if disks := list(filter(is_mount, (directory, *directory.parents[:-1]))):
         access += ["# Without its data disk, the node would be restored onto the system disk."]
         access += [f"ExecStartPre=+mountpoint {_quote_command([str(disks[0])])}"]
     target = None if backup is None else parse_target(backup, directory)

@@ -43,7 +43,7 @@ from kvnode.config.clusterfile import override_settings, read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credentials, read_trust_bundle
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.writing import write_credentials_file
-from kvnode.runtime.paths import exists
+from kvnode.runtime.paths import exists, files_like
 from kvnode.security.identity import (
     DEFAULT_OPERATOR_NAME,
     VALID_NAME_HELP_TEXT,
@@ -254,7 +254,7 @@ class ClusterFiles:
         cluster_id = read_raw_settings_and_credentials(self._directory.cluster_file)[0].get(
             "cluster_id"
         )
-        for path in sorted(self.root.glob(f"*{CREDENTIALS_FILE_SUFFIX}")):
+        for path in files_like(self.root, f"*{CREDENTIALS_FILE_SUFFIX}"):
             settings, bundle = read_raw_settings_and_credentials(path)
             if bundle is not None and settings.get("cluster_id") == cluster_id:
                 yield path, settings, bundle

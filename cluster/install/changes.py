@@ -30,7 +30,7 @@ from cluster.install.users import (
 )
 from cluster.local.refused_backup import read_refused_backup_id, save_refused_backup_id
 from cluster.terminal import print_stderr
-from kvnode.runtime.paths import exists, is_dir
+from kvnode.runtime.paths import exists, files_like, is_dir
 from kvnode.storage.disk import replace_file, sync_directory
 
 #: Gets a copy of each file that the operator may have edited, before it is replaced.
@@ -133,13 +133,17 @@ def restored_backup(
         # Meanwhile, nobody else can change the files, and an interruption leaves all readable.
         os.chown(path, 0, 0)
         user = service_user()
-        for _, directories, files, parent in os.fwalk(path.resolve()):
+        for _, directories, files, parent in os.fwalk(path.resolve(), onerror=_raise):
             for name in (*directories, *files):
                 os.chown(name, *user, dir_fd=parent, follow_symlinks=False)
         os.chown(path, *user)
 
     if not is_usable():
         yield Change(f"give the files in {path} to the user {SERVICE_USER}", apply)
+
+
+def _raise(error: OSError) -> None:
+    raise error
 
 
 def _require_no_follower(path: Path, var: ClusterDirectory, *, alone: bool) -> None:
@@ -177,7 +181,7 @@ def secret_file(path: Path, text: str) -> Change:
 def copy_of(path: Path) -> Iterator[Change]:
     """Keep the present version of a file. Copies of its earlier versions stay too."""
     text, name = read_text(path), "-".join(path.parts[1:])
-    copies = [*COPIES_DIRECTORY.glob(f"{name}.*[0-9]")]
+    copies = files_like(COPIES_DIRECTORY, f"{name}.*[0-9]")
 
     def apply() -> None:
         COPIES_DIRECTORY.mkdir(0o700, parents=True, exist_ok=True)

@@ -24,7 +24,7 @@ from cluster.planner import plan_single_node
 from kvnode.config.clusterfile import apply_config_file, read_cluster_file
 from kvnode.config.ports import node_ports
 from kvnode.config.secret import ClusterIdentity
-from kvnode.runtime.paths import exists, is_dir, is_file
+from kvnode.runtime.paths import exists, files_like, is_dir, is_file, is_mount, is_symlink
 from kvnode.security.identity import ANY_IPV4
 from kvnode.topology.settings import ClusterSettings
 
@@ -72,16 +72,16 @@ def check_adoption(printed_unit: str) -> list[str]:
             f"{SERVICE_FILE} would lose {', '.join(edits.added)}. Move that into a drop-in with "
             "`systemctl edit stele`."
         )
-    for drop_in in SERVICE_FILE.with_suffix(".service.d").glob("*.conf"):
+    for drop_in in files_like(SERVICE_FILE.with_suffix(".service.d"), "*.conf"):
         if earlier.overrides_command(read_text(drop_in)):
             raise UsageError(
                 f"{drop_in} replaces the service's command or user. Remove that, and pass its "
                 "options to this command."
             )
     for mount in earlier.required_mounts(old_unit):
-        if not mount.is_mount():
+        if not is_mount(mount):
             raise UsageError(f"the service needs a disk at {mount}, but there is none. Mount it.")
-    is_other_file = is_file(PROGRAM_LINK) and not PROGRAM_LINK.is_symlink()
+    is_other_file = is_file(PROGRAM_LINK) and not is_symlink(PROGRAM_LINK)
     if is_other_file and own_program() != PROGRAM_LINK:
         raise UsageError(
             f"{PROGRAM_LINK} is not a link to Stele's program, and may lead to another cluster. "

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from cluster.directory import ClusterDirectory
-from kvnode.runtime.paths import exists
+from kvnode.runtime.paths import exists, files_like
 
 _GROUP_READ_WRITE: Final = stat.S_IRGRP | stat.S_IWGRP
 
@@ -20,7 +20,7 @@ def undo_fs_group(var: ClusterDirectory) -> bool:
     """Remove the group's access to the private files. Returns whether that was necessary."""
     if not (exists(var.secret_file) and _is_shared_with_own_group(var.secret_file)):
         return False
-    paths = {*var.root.iterdir(), *var.credentials.root.glob("*")} - {var.secret_file}
+    paths = {*var.root.iterdir(), *files_like(var.credentials.root, "*")} - {var.secret_file}
     # The secret comes last, so that the next start completes an interrupted change.
     for path in filter(_is_shared_with_own_group, (*paths, var.secret_file)):
         path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXG)

@@ -28,9 +28,9 @@ from typing import Any, Final
 
 from kvnode.errors import CannotStart, DatabaseCorrupt, DatabaseUnreadable
 from kvnode.native import core, leveldb
-from kvnode.runtime.paths import exists
+from kvnode.runtime.paths import exists, files_like
 from kvnode.storage.commit import WRITE_BUFFER_BYTES, KeyValueChanges
-from kvnode.storage.disk import DISK_FULL_ERRNOS, files_like, has_free_space
+from kvnode.storage.disk import DISK_FULL_ERRNOS, has_free_space
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 

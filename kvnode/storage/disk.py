@@ -25,12 +25,11 @@ import errno
 import os
 import struct
 import tempfile
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
 from kvnode.errors import CannotStart
-from kvnode.runtime.paths import exists
+from kvnode.runtime.paths import exists, lexists
 
 #: The preallocated reserve file, which is deleted to free space when the disk is nearly full.
 BALLAST_FILE_NAME: Final = "ballast"
@@ -181,18 +180,6 @@ def lock_file_inode_and_birth_time(directory: Path) -> bytes:
     return struct.pack(">QqI", inode, born_s, born_ns) if mask & _STATX_BTIME else b""
 
 
-def files_like(directory: Path, *patterns: str) -> list[Path]:
-    """Return a directory's entries that match a pattern, sorted; none if it does not exist.
-
-    Raises OSError, where ``Path.glob`` would return too few.
-    """
-    try:
-        paths = sorted(directory.iterdir())
-    except FileNotFoundError, NotADirectoryError:
-        return []
-    return [path for path in paths if any(fnmatchcase(path.name, one) for one in patterns)]
-
-
 def sync_directory(directory: Path) -> None:
     """Fsync a directory, so that newly created or renamed entries are durable.
 
@@ -235,7 +222,7 @@ def replace_file(path: Path, content: str | bytes, *, private: bool = False) -> 
     temporary.unlink(missing_ok=True)
     try:
         write_synced(temporary, content, private=private)
-        if os.geteuid() == 0 and os.path.lexists(path):
+        if os.geteuid() == 0 and lexists(path):
             _keep_owner(path, temporary)
         temporary.replace(path)
     finally:

@@ -29,7 +29,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from kvnode.storage.disk import BALLAST_FILE_NAME, SYSTEM_FILE_NAMES, files_like
+from kvnode.runtime.paths import files_like
+from kvnode.storage.disk import BALLAST_FILE_NAME, SYSTEM_FILE_NAMES
 from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 
@@ -83,7 +84,15 @@ def places_outside_database(directory: Path) -> list[Path]:
         places = sorted(Path(entry.path) for entry in entries if _may_hold_content(entry))
     # The local clusters of older releases kept a replaced database beside the node's directory.
     pattern = f"{glob.escape(directory.name)}.{SetAside.REPLACED.value}*"
-    return [*sorted(directory.parent.glob(pattern)), *places]
+    return [*_siblings_like(directory, pattern), *places]
+
+
+def _siblings_like(directory: Path, pattern: str) -> list[Path]:
+    try:
+        return files_like(directory.parent, pattern)
+    except PermissionError:
+        # A local cluster may list its own directories, so this parent is not one of those.
+        return []
 
 
 def _may_hold_content(entry: os.DirEntry[str]) -> bool:

@@ -1,6 +1,7 @@
 """A corrupt database is detected and moved aside. Other errors leave the database untouched."""
 
 import asyncio
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,7 +15,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.errors import CannotStart, CorruptBlock, Damage, DatabaseUnreadable, ReadFailed
+from kvnode.errors import (
+    CannotStart,
+    CorruptBlock,
+    Damage,
+    DatabaseCorrupt,
+    DatabaseUnreadable,
+    ReadFailed,
+)
 from kvnode.native import leveldb
 from kvnode.storage import database, read_errors
 from kvnode.storage.database import (
@@ -41,8 +49,9 @@ from kvnode.storage.recovery.mapped import (
 )
 from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
 from kvnode.storage.recovery.unreadable import open_when_readable
-from tests.contract.databases import NOW_MS, OWN, build
+from tests.contract.databases import NOW_MS, OWN, build, put_sealed
 from tests.support.databases import database_in
+from tests.support.io_errors import MESSAGE, check_each_access
 from tests.support.owners import virtually
 from tests.support.torn import files_of, found_at_start, memory_directory, rows_in
 
@@ -433,6 +442,37 @@ async def test_start_that_cannot_read_a_file_changes_nothing(tmp_path, pattern):
     engine = start(directory)
     assert all(engine.get(key) == value for key, value in held.items())
     await engine.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_no_single_io_error_makes_a_start_lose_its_database(tmp_path, has_manifest):
+    held = build(original := tmp_path / "original", [30, 5], 1)
+    put_sealed(original, {b"rsealed": b"content"})
+    request_table_check(original)
+    if not has_manifest:
+        _largest(original, "MANIFEST-*").unlink()
+
+    async def read_all():
+        engine = database_in(tmp_path / "a1", OWN, is_only_copy=True).open_engine()
+        try:
+            return {key: engine.get(key) for key in (*held, b"rsealed")}
+        finally:
+            await engine.close()
+
+    def attempt(failing):
+        shutil.rmtree(tmp_path / "a1", ignore_errors=True)
+        shutil.copytree(original, tmp_path / "a1")
+        try:
+            with failing:
+                rows = asyncio.run(read_all())
+        except (CannotStart, ReadFailed) as error:
+            if MESSAGE not in str(error) or isinstance(error, DatabaseCorrupt):
+                return str(error)
+            rows = asyncio.run(read_all())
+        return "" if rows == held | {b"rsealed": b"content"} else "rows are lost"
+
+    check_each_access(tmp_path, attempt)
 
 
 @pytest.mark.slow

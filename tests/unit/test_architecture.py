@@ -263,6 +263,29 @@ def test_no_error_of_a_disk_counts_as_a_missing_file(modules):
     ] == []
 
 
+def test_no_error_of_a_disk_hides_a_link_a_mount_or_a_listed_file(modules):
+    """These hide errors too. ``kvnode.runtime.paths`` has replacements."""
+    hiding = ("lexists", "is_symlink", "is_mount", "glob", "rglob", "iglob")
+    # These report the error later, read /proc, or only choose a message.
+    exempt = ["cluster.loading", "cluster.audit", "cluster.key_sources"]
+    exempt += ["cluster.local.healthcheck", "cluster.local.owner"]
+    assert [
+        f"{module}:{node.lineno}"
+        for module, tree in modules.items()
+        for node in ast.walk(tree)
+        if not within(module, exempt)
+        and (
+            (isinstance(node, ast.Attribute) and node.attr in hiding)
+            or (isinstance(node, ast.Call) and is_walk_without_error_handler(node))
+        )
+    ] == []
+
+
+def is_walk_without_error_handler(call):
+    is_walk = isinstance(call.func, ast.Attribute) and call.func.attr in ("walk", "fwalk")
+    return is_walk and not {"onerror", "on_error"} & {keyword.arg for keyword in call.keywords}
+
+
 def test_the_auditor_shares_no_code_with_the_engine(imports):
     auditor = ["cluster.audit"]
     used = {b.split(".")[0] for a, b in imports if within(a, auditor) and not within(b, auditor)}

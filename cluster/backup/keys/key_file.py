@@ -27,7 +27,7 @@ from cluster.errors import UsageError
 from kvnode.config.encodings import UnreadableFileError, open_text
 from kvnode.config.ownership import acting_as_owner, has_cluster_file
 from kvnode.config.secret import file_permission_problem
-from kvnode.runtime.paths import exists
+from kvnode.runtime.paths import exists, lexists
 from kvnode.storage.disk import sync_directory
 
 #: Any comment that starts like this must name a recipient, so that a typo does not go unnoticed.
@@ -172,7 +172,7 @@ def merge_keys(keys: BackupKeys, others: BackupKeys) -> str:
 def add_key(path: Path) -> BackupKeys:
     """Create a key file, or put a new key before those that it has. Raises UsageError."""
     text = generate_key()
-    if os.path.lexists(path):
+    if lexists(path):
         # Parsing the file ensures that a mistyped path does not put a key into some other file.
         text += f"\n{read_keys(path).text}"
     write_key_file(path, text)
@@ -183,7 +183,7 @@ def write_key_file(path: Path, text: str) -> None:
     """Atomically and durably write a file that only its owner can read. Raises UsageError."""
     _reject_key_as_path(path)
     try:
-        if os.path.lexists(path) or has_cluster_file(path.parent):
+        if lexists(path) or has_cluster_file(path.parent):
             with acting_as_owner(path):
                 _replace(path.resolve(), text)
         else:

@@ -10,7 +10,6 @@ Rules
    the file, and no earlier token works before the restore has copied the revocations.
 """
 
-import os
 import re
 from pathlib import Path
 from secrets import token_hex
@@ -27,6 +26,7 @@ from cluster.backup.keys.key_file import (
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from kvnode.config.secret import SECRET_BYTES, ClusterIdentity
+from kvnode.runtime.paths import lexists
 from kvnode.topology.ids import fingerprint_secret
 
 _HEADING: Final = "# This is a Stele recovery key. Keep it offline, and apart from backups.\n"
@@ -54,7 +54,7 @@ def format_recovery_key(keys: BackupKeys, secret: str, earlier: BackupKeys = NO_
 
 def write_recovery_key(path: Path, keys: BackupKeys, secret: str) -> None:
     """Create or update a recovery key. Raises UsageError."""
-    earlier = read_keys(path) if os.path.lexists(path) else NO_KEYS
+    earlier = read_keys(path) if lexists(path) else NO_KEYS
     if earlier and not is_recovery_key(earlier):
         raise UsageError(f"{path} exists, and is not a recovery key. Choose another name.")
     if (text := format_recovery_key(keys, secret, earlier)) != earlier.text:
@@ -69,7 +69,7 @@ def install_keys(var: ClusterDirectory, key_text: str, secret: str) -> None:
     """
     path = var.backup_key_file
     given = parse_keys(key_text, str(path)) if key_text else NO_KEYS
-    present = read_keys(path) if os.path.lexists(path) else NO_KEYS
+    present = read_keys(path) if lexists(path) else NO_KEYS
     # A file that has all the keys is at least as recent, so its order and recipients stay.
     if merge_keys(present, given) != present.text:
         write_key_file(path, without_secrets(merge_keys(given, present)))

@@ -15,6 +15,7 @@ from typing import Final
 from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory
 from kvnode.config.ownership import acting_as, find_owner
+from kvnode.runtime.paths import lexists
 from kvnode.views import routes
 from kvnode.views.backup import encode_backup_damage, name_of_location
 
@@ -41,7 +42,7 @@ def is_reported(cluster: Cluster, location: str) -> bool:
 
 def is_noted(var: ClusterDirectory, location: str) -> bool:
     """Whether a backup's damage was reported from this cluster directory."""
-    return os.path.lexists(_note_file(var, location))
+    return lexists(_note_file(var, location))
 
 
 def withdraw(cluster: Cluster, var: ClusterDirectory, location: str, as_of_ms: int) -> None:

@@ -12,7 +12,6 @@ Rules
    and certificates that a rotation has retired.
 """
 
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -26,7 +25,7 @@ from cluster.errors import UsageError
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity, read_secret
-from kvnode.runtime.paths import is_dir
+from kvnode.runtime.paths import is_dir, lexists
 from kvnode.security.trust import newest_authority_fingerprint
 from kvnode.topology.ids import fingerprint_secret
 from kvnode.views.formatting import format_list
@@ -52,7 +51,7 @@ def reject_key_of_other_cluster(var: ClusterDirectory, keys: BackupKeys) -> None
 
 def set_up_keys(var: ClusterDirectory, given: BackupKeys) -> None:
     """Write the key files that are missing. An old copy of a key must not undo a rotation."""
-    if os.path.lexists(var.backup_key_file):
+    if lexists(var.backup_key_file):
         keys = read_keys(var.backup_key_file)
         if merge_keys(keys, given) != keys.text:
             print_stderr(

@@ -35,8 +35,8 @@ from cluster.backup.steps import Steps
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.spool import Spool, SpooledFile
 from kvnode.config.ownership import acting_as_owner, is_within_service
-from kvnode.runtime.paths import exists, is_dir, is_file
-from kvnode.storage.disk import SYSTEM_FILE_NAMES, files_like, replace_file, sync_directory
+from kvnode.runtime.paths import exists, files_like, is_dir, is_file, is_symlink
+from kvnode.storage.disk import SYSTEM_FILE_NAMES, replace_file, sync_directory
 
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
@@ -422,7 +422,7 @@ def _try_to_remove(path: Path) -> OSError | None:
     """Delete a file or a directory durably. Returns why that has failed, if it has."""
     try:
         with acting_as_owner(path):
-            if is_dir(path) and not path.is_symlink():
+            if is_dir(path) and not is_symlink(path):
                 shutil.rmtree(path)
             else:
                 path.unlink(missing_ok=True)

@@ -34,8 +34,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
-from kvnode.runtime.paths import exists
-from kvnode.storage.disk import files_like
+from kvnode.runtime.paths import exists, files_like
 from kvnode.storage.recovery.logcheck import (
     FilesListedInManifest,
     InvalidBatch,

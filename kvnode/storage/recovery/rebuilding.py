@@ -29,10 +29,10 @@ from typing import Final
 
 from kvnode.errors import CannotStart
 from kvnode.native import leveldb
-from kvnode.runtime.paths import exists
+from kvnode.runtime.paths import exists, files_like
 from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import build_write_batch, error_message_of, open_database
-from kvnode.storage.disk import files_like, has_free_space, sync_directory, write_synced
+from kvnode.storage.disk import has_free_space, sync_directory, write_synced
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.storage.places import LEVELDB_NUMBERED_FILE, SetAside

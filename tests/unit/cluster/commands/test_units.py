@@ -44,7 +44,9 @@ def test_service_logs_no_token_and_pins_no_share(tmp_path):
 
 
 def test_service_gets_s3_credentials_and_requires_its_data_disk(monkeypatch):
-    monkeypatch.setattr("os.path.ismount", lambda path: str(path) in ("/", "/var/lib"))
+    monkeypatch.setattr(
+        "cluster.commands.units.is_mount", lambda path: str(path) in ("/", "/var/lib")
+    )
     unit = serve_unit_text("/bin/stele", Path("/var/lib/stele"), "s3://bucket/prefix")
     assert values(unit, "EnvironmentFile") == [["-/etc/stele/s3.env"]]
     assert values(unit, "StateDirectory") == [["stele"]]

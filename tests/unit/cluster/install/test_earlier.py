@@ -71,7 +71,7 @@ def test_finds_each_line_that_an_operator_has_added_or_changed():
 
 
 def test_finds_the_required_data_disk(monkeypatch):
-    monkeypatch.setattr("os.path.ismount", lambda path: str(path) == "/srv/my disk")
+    monkeypatch.setattr("cluster.commands.units.is_mount", lambda path: str(path) == "/srv/my disk")
     unit = unit_of(Served(Path("/srv/my disk/data")))
     assert earlier.required_mounts(unit) == [Path("/srv/my disk")]
     assert earlier.required_mounts(units.systemd_unit_text(PROGRAM)) == []

@@ -14,6 +14,7 @@ from kvnode.views.erasure import (
     ErasureStatusRequest,
     ReplayRequest,
 )
+from kvnode.views.follower import FollowedBackupView
 
 
 class ErasureClient:
@@ -28,6 +29,10 @@ class ErasureClient:
 
     def fetch_cluster_info(self) -> BackupClusterInfo:
         return self.cluster.send_to_any(routes.BACKUP_INFO())
+
+    def fetch_followed_backups(self) -> list[FollowedBackupView]:
+        """Return what each node that responds knows about the followed backup."""
+        return [*self.cluster.send_to_all(routes.FOLLOWED_BACKUP()).received.values()]
 
     def look_up(self, selector: DocumentSelector) -> DocumentLookup:
         """Search all nodes for a document."""

@@ -1,6 +1,7 @@
 """``stele erase`` erases documents, a subject or a tenant from every node, and prints a receipt."""
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -22,7 +23,7 @@ from cluster.erasure.driver import INTERRUPTED, Erasure
 from cluster.erasure.lists import ListFormat
 from cluster.erasure.receipt import Receipt
 from cluster.errors import EXIT_DEGRADED, CommandError, Interrupted
-from cluster.terminal import step_progress_bar
+from cluster.terminal import print_stderr, step_progress_bar
 from kvnode.views.erasure import DocumentToErase
 from kvnode.views.erasure_targets import TenantTarget
 from kvnode.views.verdict import documents_for_backups
@@ -117,7 +118,9 @@ def erase(
     timeout_s: Annotated[
         float,
         typer.Option(
-            min=0, metavar="SECONDS", help="How long to wait for the nodes to finish erasing."
+            min=0,
+            metavar="SECONDS",
+            help="How long to wait for the nodes to finish erasing, and for a followed backup.",
         ),
     ] = _DEFAULT_TIMEOUT_S,
     file_format: Annotated[
@@ -139,9 +142,9 @@ def erase(
     already erased or not found.
 
     Exits with code 1 unless the receipt is complete: everything was found, every node has
-    confirmed, and every --backup is clean. Documents with a later date are not erased, and are
-    counted as remaining. Save the receipt with -o json. You can then pass it to --receipt, to
-    finish the erasure or to repeat it after a restore.
+    confirmed, a followed backup has the erasure, and every --backup is clean. Documents with a
+    later date are not erased, and are counted as remaining. Save the receipt with -o json. You can
+    then pass it to --receipt, to finish the erasure or to repeat it after a restore.
     """
     selection = Selection(
         ids=ids or (),
@@ -199,6 +202,8 @@ def replay(
     ``remedy`` is how to remove the content from that backup. Returns the receipt as JSON and as
     text, and whether it is complete.
     """
+    # The follower resumes only after the restore, and its first update then has these erasures.
+    erasure.awaits_follower = False
     _run(call, erasure, _DEFAULT_TIMEOUT_S)
     receipt = erasure.build_receipt()
     repeat = "To repeat only the erasures, pass the receipts to `stele erase --receipt FILE`."
@@ -216,6 +221,9 @@ def _describe_restored_backup(receipt: Receipt, backup: str, remedy: str) -> str
 
 
 def _run(call: Invocation, erasure: Erasure, timeout_s: float) -> CommandError | None:
+    doctor = call.var.rewrite_command("stele doctor")
+    notice = f"stele: waiting for the followed backup; check its lag with {doctor}."
+    erasure.on_slow_backup = partial(print_stderr, notice)
     with step_progress_bar(call.console) as report:
         return erasure.run(timeout_s, report)
 

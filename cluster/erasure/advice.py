@@ -57,6 +57,11 @@ def list_pending_steps(
         f"disk, and then run `stele wiped {node.node}`."
         for node in receipt.unwiped_nodes
     ]
+    if "unsaved" in receipt.obstacles:
+        steps.append(
+            "A restore of the followed backup may still bring the documents back. Check its lag "
+            "with `stele doctor`, or allow more time with --timeout-s."
+        )
     steps += [sentence for backup in receipt.backups for sentence in backup.pending]
     if how_to_repeat:
         steps.append(how_to_repeat)
@@ -68,8 +73,8 @@ def list_pending_steps(
 
 
 def is_worth_repeating(receipt: Receipt) -> bool:
-    """Return whether an erasure is incomplete because of the state of the nodes."""
-    obstacles = receipt.obstacles & {"stopped", "failed", "unconfirmed", "unwiped"}
+    """Return whether an erasure is incomplete because of the state of the nodes or the follower."""
+    obstacles = receipt.obstacles & {"stopped", "failed", "unconfirmed", "unwiped", "unsaved"}
     return bool(obstacles) and not receipt.dry_run
 
 
@@ -157,6 +162,8 @@ def _remind_of_backups(receipt: Receipt) -> str:
             "No restore of the followed backup brings the documents back, and its next hourly "
             "clean-up removes their content. Update any other backup with `stele backup TARGET`."
         )
+    if "unsaved" in receipt.obstacles:
+        return "Update any other backup with `stele backup TARGET`."
     if receipt.backed_up is False and "missing" not in receipt.obstacles:
         return (
             "A restore of the followed backup may still bring the documents back. Check its lag "

@@ -95,6 +95,9 @@ class Observations(msgspec.Struct, kw_only=True):
     backups: Sequence[BackupReport] = ()
     #: Why the update of those backups stopped early.
     backup_error: str = ""
+    #: Whether the run needs an update of a followed backup, and whether it has seen one complete.
+    is_followed: bool = False
+    is_in_followed_backup: bool = False
 
     @property
     def targets(self) -> list[Target]:

@@ -6,8 +6,9 @@ so it can be printed after any error or interruption.
 Rules
 -----
 1. An erasure is complete if every target was found or may be missing, every node has confirmed
-   every job, no former node is unwiped, and every backup that the operator named is clean. Other
-   backups do not count, because the cluster can neither list nor check them.
+   every job, no former node is unwiped, and every backup that the operator named is clean. For
+   ``stele erase``, a followed backup must have the erasure too. Other backups do not count, because
+   the cluster can neither list nor check them.
 2. Every target has a cutoff, so that a replay spares the documents that were created later.
 3. A cutoff is a clock's opinion, so completeness covers only the documents up to it. The verdict
    states that no content is left only if ``remaining`` is 0 too.
@@ -50,6 +51,7 @@ Obstacle = Literal[
     "unconfirmed",  # A node has not confirmed a job.
     "unwiped",  # A former disk may have the content.
     "backup",  # A named backup may have the content.
+    "unsaved",  # A restore of the followed backup may undo the erasure.
 ]
 
 #: From the worst to the best.
@@ -79,6 +81,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     #: The documents in the cluster, or else in a backup, that no tenant's erasure can find.
     unattributed_count: int
     obstacles: frozenset[Obstacle]
+    #: Whether the followed backup has the erasure. None if the run has not waited for one.
+    is_in_followed_backup: bool | None = None
 
     @property
     def targets(self) -> list[Target]:
@@ -90,9 +94,11 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def backed_up(self) -> bool | None:
-        """Whether all subjects are backed up. None without a follower, or with other targets."""
+        """Whether all targets are backed up. None without a follower."""
         states = {subject.backed_up for subject in self.subjects}
-        return None if self.documents or self.tenants or states <= {None} else states == {True}
+        if self.documents or self.tenants:
+            return self.is_in_followed_backup and states <= {True}
+        return None if states <= {None} else states == {True}
 
     @property
     def is_complete(self) -> bool:
@@ -164,6 +170,7 @@ def judge(run: Observations) -> Verdict:
         "missing": any(target.is_missing for target in targets),
         "unattributed": any(unattributed_counts) and not all(t.unattributed_ok for t in tenants),
         "backup": any(backup.pending for backup in run.backups),
+        "unsaved": run.is_followed and not run.is_in_followed_backup,
     }
     obstacles.update(name for name, applies in checks.items() if applies)
 
@@ -185,6 +192,7 @@ def judge(run: Observations) -> Verdict:
         remaining=None if None in remaining else sum(filter(None, remaining)),
         unattributed_count=max(unattributed_counts, default=0),
         obstacles=frozenset(obstacles),
+        is_in_followed_backup=run.is_in_followed_backup if run.is_followed else None,
     )
 
 

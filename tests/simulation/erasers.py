@@ -395,6 +395,12 @@ class _AdminClient:
 
         return self._send(report)
 
+    def fetch_followed_backups(self):
+        nodes = [machine.serving for machine in self._cluster.alive() if machine.documents]
+        if not nodes:
+            raise ClusterUnreachable("no node responds")
+        return [node.followed_backup.report() for node in nodes]
+
     def erase_documents(self, request):
         receipts, first_ended_s = self._erasers.receipts, self._erasure.responded_s
         ids = [masked(parse_document_id(one.id), one.tenant) for one in request.documents]

@@ -9,6 +9,7 @@ from cluster.__main__ import build_app
 from cluster.errors import CommandError
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 from kvnode.views.erasure import ErasedDocument, ErasedDocuments, ErasureStatus, NodeErasureReceipt
+from kvnode.views.follower import FollowedBackupView
 
 FAKE_CLUSTER_ID = "ab" * 16
 NOW_MS = 1_800_000_000_000
@@ -27,6 +28,8 @@ class FakeCluster:
         self.generations = dict.fromkeys(IDS) | {key_id("k"): 3}
         self.erased, self.pages, self.orders, self.polls = set(), [], [], []
         self.states, self.unwiped, self.unattributed = ["confirmed"], [], 0
+        #: What the nodes know about a followed backup.
+        self.fetch_followed_backups = lambda: [FollowedBackupView()]
 
     def sleep(self, seconds):
         self.now_s += seconds

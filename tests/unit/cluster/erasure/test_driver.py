@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.admin.cluster import ClusterUnreachable
+from cluster.commands.erase_selection import Selection
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, Interrupted, UsageError
 from kvnode.views.erasure import (
@@ -15,6 +16,7 @@ from kvnode.views.erasure import (
     NodeErasureReceipt,
     UnwipedNode,
 )
+from kvnode.views.follower import FollowedBackupView
 from tests.support.erasure_api import FAKE_CLUSTER_ID, IDS, NOW_MS, key_id
 
 HOUR_MS = 3_600_000
@@ -394,38 +396,68 @@ def test_confirmation_outlasts_its_node_only_if_no_vote_can_have_followed(fake, 
     assert fake.receipt("--subject", "anna")["complete"] == is_complete
 
 
-@pytest.mark.parametrize(
-    ("saved_at_s", "backed_up", "waited_s"), [(None, None, 0), (4, True, 4), (99, False, 15)]
-)
-def test_subject_waits_briefly_for_a_followed_backup(fake, saved_at_s, backed_up, waited_s):
+def follow(fake, started_s, ended_s, **view):
+    """Give the cluster a followed backup, whose last update but one was at the time 0."""
     without_follower = fake.status
 
     def status(*arguments):
         found = without_follower(*arguments)
-        nodes = [replace(node, is_dropped=True) for node in found.nodes]
-        return replace(found, nodes=nodes, backed_up=saved_at_s and fake.now_s >= saved_at_s)
+        nodes = [replace(node, is_dropped=node.state == "confirmed") for node in found.nodes]
+        return replace(found, nodes=nodes, backed_up=started_s > 0 and fake.now_s >= ended_s)
 
-    fake.status = status
+    def report():
+        lag_s = fake.now_s - (started_s if fake.now_s >= ended_s else 0)
+        return [FollowedBackupView("ab" * 16, lag_s, NOW_MS, **view)]
+
+    fake.status, fake.fetch_followed_backups = status, report
+
+
+@pytest.mark.parametrize(
+    "target", [[IDS[0]], ["--key", "k"], ["--subject", "ann"], ["--tenant=t", "--all", "--yes"]]
+)
+@pytest.mark.parametrize(
+    ("started_s", "ended_s", "is_saved"), [(3, 4, True), (98, 99, False), (-1, 4, False)]
+)
+def test_erasure_needs_a_later_update_of_a_followed_backup(
+    fake, monkeypatch, target, started_s, ended_s, is_saved
+):
+    monkeypatch.setattr(Selection, "check", lambda *_: None)
+    follow(fake, started_s, ended_s)
+    receipt = fake.receipt(*target, "--timeout-s", 20)
+    assert (receipt["complete"], receipt["backed_up"]) == (is_saved, is_saved)
+    assert fake.now_s == pytest.approx(ended_s if is_saved else 20, abs=0.5)
+    assert is_saved or "may still bring the documents back" in " ".join(receipt["pending"])
+
+
+def test_long_wait_for_the_backup_is_reported_once(fake):
+    follow(fake, 98, 99)
+    assert fake.run(IDS[0]).stderr.count("waiting for the followed backup") == 1
+
+
+def test_update_after_a_restore_does_not_complete_an_erasure(fake):
+    follow(fake, 3, 4)
+    fake.states = ["confirmed", "interrupted"]
+    assert fake.receipt(IDS[0])["backed_up"] is False
+
+
+def test_cluster_that_is_behind_its_backup_does_not_wait_for_it(fake):
+    follow(fake, 98, 99, is_ahead=True)
+    assert (fake.receipt(IDS[0])["complete"], fake.now_s) == (False, 0)
+
+
+def test_backed_up_is_unknown_without_a_follower_or_a_response(fake):
+    assert (fake.receipt(IDS[0])["backed_up"], fake.now_s) == (None, 0)
+    follow(fake, 3, 4)
     receipt = fake.receipt("--subject", "ann")
-    assert (receipt["complete"], receipt["backed_up"]) == (True, backed_up)
-    assert fake.now_s == pytest.approx(waited_s, abs=0.5)
-    mixed = fake.replay(receipt, fake.receipt(IDS[0]))
-    assert (mixed["backed_up"], mixed["subjects"][0]["backed_up"]) == (None, backed_up)
     fake.status = Mock(side_effect=CommandError("the cluster is down"))
     assert fake.replay(receipt)["backed_up"] is None
 
 
 def test_replay_of_a_free_key_does_not_wait_for_a_followed_backup(fake):
     """The order that only rewrites files has no part in the receipt's ``backed_up``."""
-    receipt, without_follower = fake.receipt("--key", "k"), fake.status
-
-    def status(*arguments):
-        found = without_follower(*arguments)
-        nodes = [replace(node, is_dropped=True) for node in found.nodes]
-        return replace(found, nodes=nodes, backed_up=False)
-
+    receipt = fake.receipt("--key", "k")
+    follow(fake, 98, 99)
     skipped = ErasedDocument(key_id("k"), "", "not_found", 3, remaining=0, is_skipped=True)
     fake.erase_documents = lambda _: ErasedDocuments("anna", NOW_MS, [skipped], 5000)
-    fake.status = status
     assert fake.replay(receipt)["complete"]
     assert (len(fake.orders), fake.now_s) == (1, 0)

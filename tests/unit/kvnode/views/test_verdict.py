@@ -182,6 +182,7 @@ def worsened(run):
     yield replace(run, error="it was interrupted"), "stopped"
     yield replace(run, backup_error="it was interrupted"), "stopped"
     yield replace(run, backups=[*run.backups, BackupErasure("other", ["a version"])]), "backup"
+    yield replace(run, is_followed=True), "unsaved"
 
 
 @settings(seeded, max_examples=15)

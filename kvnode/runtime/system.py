@@ -31,6 +31,8 @@ class SystemClock:
         else time.monotonic
     )
 
+    thread_cpu_s = staticmethod(time.thread_time)
+
 
 def exit_immediately(code: int) -> NoReturn:
     """Terminate this process without any cleanup, as a crash would."""

@@ -16,6 +16,8 @@ Rules
    and the time share shrink. While it is below, they grow again.
 4. The rates and the time share have a lower limit. Otherwise a node that is always busy would never
    do its background work.
+5. *Overdue* work gets the full time share, whatever the load. On a machine that is short of CPU,
+   every timer is late even without clients, so the lower limit would apply for ever.
 
 This module reads no clock: callers pass readings of ``Clock.monotonic_s``.
 
@@ -81,6 +83,10 @@ class BackgroundThrottle:
 
     def spend_bytes(self, service_name: str, size_bytes: int) -> None:
         self._token_buckets[service_name].available_bytes -= size_bytes
+
+    def overdue_pause_s(self, loop_time_s: float) -> float:
+        """Like ``required_pause_s``, for the work of rule 5."""
+        return min(loop_time_s, _COUNTED_RUN_TIME_MAX_S) * (1 / EVENT_LOOP_TIME_SHARE - 1)
 
     def required_pause_s(self, service_name: str, loop_time_s: float, *, more: bool) -> float:
         """Return how long a service must pause after occupying the event loop for ``loop_time_s``.

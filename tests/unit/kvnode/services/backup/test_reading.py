@@ -98,6 +98,19 @@ async def test_node_pauses_between_backup_pages_to_limit_its_load(monkeypatch):
     assert (loop.time() - began_s, told) == (5.0, [True, False])
 
 
+@pytest.mark.parametrize(("lag_s", "pause_s"), [(0, 0.39), (20, 0.03)])
+@virtually
+async def test_busy_node_charges_cpu_time_and_speeds_up_for_a_lagging_backup(lag_s, pause_s):
+    cluster, loop = Cluster(), asyncio.get_running_loop()
+    cluster.reading.cpu_time_s = iter([0, 0.01]).__next__
+    cluster.reading.backup_lag_s = lambda: lag_s
+    for _ in range(10):
+        cluster.reading._background_throttle.adjust_speed_to_event_loop_lag(0.09)
+    began_s = loop.time()
+    await cluster.hinted()
+    assert loop.time() - began_s == pytest.approx(pause_s)
+
+
 @virtually
 async def test_node_offers_a_hint_for_backup_only_if_it_is_newer_than_the_local_record():
     """The backup must notice that copies differ."""

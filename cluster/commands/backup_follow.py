@@ -39,7 +39,7 @@ from cluster.terminal import print_json, print_stderr
 from kvnode.errors import ConfigError
 from kvnode.runtime.paths import exists
 from kvnode.views import routes
-from kvnode.views.formatting import format_count
+from kvnode.views.formatting import format_count, format_duration
 
 #: A cluster that keeps failing and recovering must not fill the log.
 _PROBLEMS_PER_PERIOD_MAX: Final = 10
@@ -68,8 +68,9 @@ def follow_cluster(
         take_over=take_over,
         writer=read_writer_id(call.var),
     )
-    report = _Reporter(call, target, follower).report
-    if not follow_until_signal(follower, call.cluster, key_file, interval_s, report):
+    reporter = _Reporter(call, target, follower)
+    reports = reporter.report, reporter.report_slow_update
+    if not follow_until_signal(follower, call.cluster, key_file, interval_s, *reports):
         raise CommandError(f"the last update of {target} failed, so it may lack recent changes.")
 
 
@@ -138,6 +139,13 @@ class _Reporter:
         else:
             problem = outcome.problem if isinstance(outcome, Update) else self._describe(outcome)
             self._update_problem = self._print_problem(problem, self._update_problem)
+
+    def report_slow_update(self, taken_s: float) -> None:
+        problem = (
+            f"an update of {self._target} has been running for {format_duration(taken_s)}. Unless "
+            "it has much to copy, check the CPU of the nodes and the follower, and the target."
+        )
+        self._update_problem = self._print_problem(problem, self._update_problem)
 
     def _report_damage(self) -> None:
         suspicion = self._follower.suspicion

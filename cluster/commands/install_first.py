@@ -29,6 +29,7 @@ from cluster.install.users import service_can_access
 from cluster.local.credentials import authority_file
 from kvnode.runtime.paths import exists
 from kvnode.topology.settings import host_and_port
+from kvnode.views.nodes import AWAITING_FOLLOWER_REASON
 
 
 class Once(NamedTuple):
@@ -125,7 +126,13 @@ class FirstHost:
 
         def wait_until_ready() -> None:
             nodes = [service.served_node(self.cluster)]
-            start.wait_until("the node is ready", partial(service.unready_reason, nodes))
+
+            def probe() -> str:
+                reason = service.unready_reason(nodes)
+                # The node waits for its old backup until the step that unfollows it.
+                return "" if self._once.take_over and AWAITING_FOLLOWER_REASON in reason else reason
+
+            start.wait_until("the node is ready", probe)
 
         def wait_until_backed_up() -> None:
             node = service.served_node(self.cluster)

@@ -54,8 +54,11 @@ def prepare(
     wishes: Wishes,
     key_file: Path | None,
     ca_key_file: Path | None,
-) -> NodeSettings:
-    """Like ``foreground.prepare``, but also bring the directory up to date with its backup."""
+) -> tuple[NodeSettings, bool]:
+    """Like ``foreground.prepare``, but also bring the directory up to date with its backup.
+
+    Returns the node, and whether it has been compared with that backup.
+    """
     if not var.has_grown:
         var.require_local_cluster("Back them up with `stele backup TARGET --follow`.")
     options = options._replace(is_rehearsal=wishes.rehearse)
@@ -65,7 +68,7 @@ def prepare(
     if had_data := host.has_data:
         _record_consent(var, options, target)
     if var.has_grown and host.has_data:
-        # The first of several hosts is never compared with the backup.
+        # The first of several hosts leaves the comparison with the backup to its follower.
         host.open_cluster()
     elif restoration := start(host, target, wishes, call):
         _print_restoration(call, restoration)
@@ -78,7 +81,7 @@ def prepare(
             save_writer_id(var, read_writer_id(var) or generate_writer_id())
         except OSError as error:
             print_stderr(f"stele: the backup cannot recognise this host after a rollback: {error}")
-    return host.node
+    return host.node, host.is_compared
 
 
 def _record_consent(var: ClusterDirectory, options: ServeOptions, target: str) -> None:

@@ -55,6 +55,7 @@ class DirectoryHost:
         self._var, self._options, self._keys, self._ca_key_file = var, options, keys, ca_key_file
         #: What applications must do once the planned cluster is restored.
         self.advice_for_applications = ""
+        self.is_compared = False
 
     def __str__(self) -> str:
         return str(self._var.root)
@@ -149,6 +150,9 @@ class DirectoryHost:
         assert options.identity is not None
         self.node = foreground.prepare(self._var, options, print_stderr)
         install_keys(self._var, options.backup_key, options.identity.secret)
+
+    def mark_as_compared(self) -> None:
+        self.is_compared = True
 
     def mark_as_outdated(self) -> None:
         mark_as_outdated(self._var.node_directory(self.node.id))

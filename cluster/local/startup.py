@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from pathlib import Path
 from subprocess import Popen
 from typing import TYPE_CHECKING, Final
@@ -32,8 +33,14 @@ from cluster.local.processes import Process, storage_tool_command_line
 from kvnode.runtime.paths import exists
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
+from kvnode.views.follower import WAIT_NOTICE_S
 from kvnode.views.formatting import format_list
-from kvnode.views.nodes import BEHIND_BACKUP_REASON, DECLARED_GONE_REASON, Readiness
+from kvnode.views.nodes import (
+    AWAITING_FOLLOWER_REASON,
+    BEHIND_BACKUP_REASON,
+    DECLARED_GONE_REASON,
+    Readiness,
+)
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -78,16 +85,20 @@ class StartingProcess:
     unready_reason: str | None = NO_RESPONSE_YET_MESSAGE
     #: Whether the node responds but is not a member of its region.
     is_not_cluster_member: bool = False
+    #: Since when the node has been waiting for nothing but the backup's follower.
+    awaits_follower_since_s: float = inf
 
     @property
-    def is_behind_backup(self) -> bool:
-        return BEHIND_BACKUP_REASON in (self.unready_reason or "")
+    def is_held_by_backup(self) -> bool:
+        """Whether the node is closed, or has waited for longer than a running follower needs."""
+        is_overdue = time.monotonic() - self.awaits_follower_since_s >= WAIT_NOTICE_S
+        return is_overdue or BEHIND_BACKUP_REASON in (self.unready_reason or "")
 
     @property
     def awaits_operator(self) -> bool:
         """Whether the node cannot become ready before it is added, readmitted or restored."""
         is_gone = DECLARED_GONE_REASON in (self.unready_reason or "")
-        return self.is_not_cluster_member or is_gone or self.is_behind_backup
+        return self.is_not_cluster_member or is_gone or self.is_held_by_backup
 
     def progress_markers(self) -> set[str]:
         """Return strings that describe the process's startup state.
@@ -120,6 +131,9 @@ class StartingProcess:
         self.unready_reason = (
             None if readiness.ready else ", ".join(readiness.reasons) or "not ready"
         )
+        since_s = min(self.awaits_follower_since_s, time.monotonic())
+        is_waiting = self.unready_reason == AWAITING_FOLLOWER_REASON
+        self.awaits_follower_since_s = since_s if is_waiting else inf
 
 
 def initialise_nodes(

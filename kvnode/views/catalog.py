@@ -10,6 +10,7 @@ and run ``make reference`` to update docs/troubleshooting.md.
 from collections.abc import Mapping
 from typing import Final, Literal
 
+from kvnode.views.follower import WAIT_ADVICE
 from kvnode.views.pasting import advice_for_unknown_host, copy_node_file_command, ssh_command
 from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.releases import OUTDATED_RELEASE_ADVICE
@@ -1300,12 +1301,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "backup-wait": FindingType(
             Severity.WARNING,
             symptom="rejects clients until the follower has compared the cluster with its backup",
-            advice=(
-                "start all nodes and the backup's follower, and read the follower's log; to serve "
-                "without the comparison, run `stele backup --accept-loss`"
-            ),
-            cause="The whole cluster has started with `STELE_STARTUP_WAIT_S`, which the Helm "
-            "chart sets for a follower. The nodes serve after that many seconds in any case.",
+            advice=WAIT_ADVICE,
+            cause="All nodes have been stopped, so their disks may have been rolled back. The "
+            "follower does not run, or cannot read the backup or a node.",
         ),
         "backup-lagging": FindingType(
             Severity.WARNING,

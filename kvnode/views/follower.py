@@ -18,6 +18,12 @@ BACKUP_COMMIT_MAX: Final = (1 << 63) - 1
 BACKUP_LAG_WARNING_S: Final = 60.0
 BACKUP_ID_PATTERN: Final = "[0-9a-f]{32}"
 INSTANCE_ID_BYTES: Final = 16
+#: A follower that runs ends a node's wait within this time, so only a longer wait is reported.
+WAIT_NOTICE_S: Final = 8.0
+WAIT_ADVICE: Final = (
+    "start all nodes and the backup's follower, and read the follower's log; to serve without the "
+    "comparison, run `stele backup --accept-loss`"
+)
 
 #: The random id of a cluster's disks (``kvnode.services.backup.gate``), or "" if it has none.
 InstanceId = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
@@ -53,7 +59,7 @@ class NodeMark(msgspec.Struct, frozen=True):
     instance: InstanceId | None = None
     #: The random id of the node's process.
     process: str = ""
-    #: Whether this process has ever had the commit number of the backup's manifest.
+    #: Whether the cluster has had the manifest's commit number since its last full stop.
     has_been_current: bool = False
     has_closure: bool = False
     #: The ids of all backups of which the node has a commit number.
@@ -122,6 +128,11 @@ class AcceptedLoss(msgspec.Struct, frozen=True):
 def lacks_update(own_commit: int, commit: int, reserved: int) -> bool:
     """Return whether a node or cluster is behind a backup with these two numbers."""
     return own_commit < commit and own_commit != reserved
+
+
+def is_old_copy(own_commit: int, commit: int) -> bool:
+    """Return whether a backup with this number lacks updates that a node or cluster has seen."""
+    return own_commit > commit + 1
 
 
 def least_lagging(views: Iterable[FollowedBackupView]) -> FollowedBackupView | None:

@@ -1,15 +1,14 @@
 """Rollbacks of a whole cluster, under load: ``python -m scripts.recovery.rollbacks``.
 
 A tenant uses three nodes with a follower. After an erasure and a revocation, all disks go back to a
-snapshot. The cluster must close, and the restore that ``stele doctor`` advises must open it. In
-every other round, the nodes wait for the follower as in the Helm chart, and must then never serve
-the erased person. Afterwards, kills, replaced disks and outages of the target must never close it.
+snapshot. The cluster must close, and the restore that ``stele doctor`` advises must open it. No
+node may ever serve the erased person. Afterwards, kills, replaced disks and outages of the
+target must never close it.
 
 Exit codes: 0 no violation; 1 a violation, or a command failed; 2 invalid usage; 130 interrupted.
 """
 
 import logging
-import os
 import re
 import secrets
 import shutil
@@ -24,7 +23,6 @@ from itertools import cycle, islice
 from math import inf
 from pathlib import Path
 from random import Random
-from statistics import median
 from threading import Event
 from typing import Annotated, Final
 
@@ -32,7 +30,6 @@ import typer
 
 from cluster.errors import CommandError
 from docservice.client.errors import SteleError, TakeOutcomeUnknown
-from kvnode.process import STARTUP_WAIT_VARIABLE
 from kvnode.views.nodes import BEHIND_BACKUP_REASON
 from scripts.command import run
 from scripts.recovery.application import Application
@@ -74,8 +71,8 @@ class _Site:
             *(self.kill_everything, self.roll_back_one_disk),
         ]
 
-    def roll_back(self, *, waits: bool) -> float:
-        """Roll all disks back and restore them. Returns for how long erased data was served."""
+    def roll_back(self) -> None:
+        """Roll all disks back and restore them."""
         hosts, witnesses = self._hosts, Witnesses(self._hosts)
         with self._load():
             self._take_snapshot(*hosts.nodes)
@@ -84,9 +81,8 @@ class _Site:
             reported_s = hosts.followed_s()
             hosts.close()
         self._return_to_snapshot(*hosts.nodes)
-        self._start_everything(waits=waits)
-        served_s = self._watch_until_closed(witnesses)
-        expect(not (waits and served_s), "nodes that wait never serve the erased person")
+        self._start_everything()
+        self._watch_until_closed(witnesses)
         advice = hosts.stele("doctor", exit_code=None).stdout
         expect(re.search(r"stele\s+restore\s+BACKUP", advice), f"a restore is advised:\n{advice}")
         hosts.stele("restore", self._target)
@@ -94,7 +90,6 @@ class _Site:
         witnesses.check()
         self.check_ledger(reported_s)
         self._wait_until_followed()
-        return served_s
 
     def kill_node(self) -> None:
         self._restart_one_node(lambda _: None)
@@ -115,7 +110,7 @@ class _Site:
         with self._load():
             self._pause()
             self._hosts.close()
-        self._start_everything(waits=self._random.random() < 0.5)
+        self._start_everything()
 
     def cut_off_target(self) -> None:
         errors = self._hosts.directory / "follower.err"
@@ -157,23 +152,20 @@ class _Site:
         change_disk(node)
         self._hosts.start_in_background(node)
 
-    def _start_everything(self, *, waits: bool) -> None:
-        # The nodes inherit the variable from their new supervisor.
-        os.environ[STARTUP_WAIT_VARIABLE] = str(2 * _TIMEOUT_S * waits)
+    def _start_everything(self) -> None:
         self._hosts.start_in_background(*self._hosts.nodes)
         self._hosts.launch_follower(self._target)
 
-    def _watch_until_closed(self, witnesses: Witnesses) -> float:
-        """Request the erased person from all nodes in turn, and return for how long that worked."""
-        hosts, served_at_s, rejecting = self._hosts, list[float](), set[str]()
+    def _watch_until_closed(self, witnesses: Witnesses) -> None:
+        """Request the erased person from all nodes in turn, which must never succeed."""
+        hosts, served, rejecting = self._hosts, set[str](), set[str]()
 
         def is_closed() -> bool:
             time.sleep(_POLL_S)
             for node in hosts.nodes:
                 status = witnesses.read_person(node)
                 if status == HTTPStatus.OK:
-                    expect(node not in rejecting, f"{node} stays closed")
-                    served_at_s.append(time.monotonic())
+                    served.add(node)
                 elif status and BEHIND_BACKUP_REASON in hosts.status(node)["reasons"]:
                     rejecting.add(node)
             return len(rejecting) == len(hosts.nodes)
@@ -184,8 +176,7 @@ class _Site:
             raise ClusterError(f"the cluster is not closed: {error}\n{hosts.logs()}") from error
         statuses = {witnesses.read_person(node) for node in hosts.nodes}
         expect(statuses == {HTTPStatus.SERVICE_UNAVAILABLE}, f"closed nodes reject: {statuses}")
-        # The last read may have been a whole poll before the closure.
-        return served_at_s[-1] - served_at_s[0] + _POLL_S if served_at_s else 0.0
+        expect(not served, f"no node serves the erased person: {served}")
 
     def _wait_until_followed(self) -> None:
         hosts, since_s = self._hosts, time.time()
@@ -248,13 +239,10 @@ class _Site:
 
 def _play(root: Path, count: int, faults: int, random: Random) -> None:
     with closing(Hosts(root / "hosts", _CONFIG, nodes=3)) as hosts:
-        site, served_s = _Site(root, hosts, random), list[float]()
+        site = _Site(root, hosts, random)
         for number in range(1, count + 1):
-            waits = number % 2 == 0
-            seconds = site.roll_back(waits=waits)
-            served_s += [] if waits else [seconds]
-            how = "waiting for the follower" if waits else "serving at once"
-            say(f"rollback {number}, {how}: erased data was served for {seconds:.1f} s")
+            site.roll_back()
+            say(f"rollback {number}: no erased data was served")
         closure_count = site.count_closures()
         expect(closure_count >= count, "the nodes have logged their closures")
         for number, fault in enumerate(islice(cycle(site.faults), faults), 1):
@@ -262,11 +250,6 @@ def _play(root: Path, count: int, faults: int, random: Random) -> None:
             expect(site.count_closures() == closure_count, f"{fault.__name__} closes nothing")
             say(f"fault {number}: {fault.__name__.replace('_', ' ')}")
         site.check_ledger(time.time())
-    if served_s:
-        say(
-            f"without {STARTUP_WAIT_VARIABLE}, erased data was served for a median of "
-            f"{median(served_s):.1f} s, and at most {max(served_s):.1f} s"
-        )
 
 
 def rollbacks(

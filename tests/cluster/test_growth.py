@@ -241,6 +241,42 @@ def test_recover_works_where_the_doctor_suggests_it(grown):
     require_all_documents(grown)
 
 
+def test_rollback_of_all_hosts_serves_no_erased_document(grown):
+    directories = grown.var.node_directory("a1"), grown.root / "a2", grown.root / "a3"
+
+    def restart_all(change_disk):
+        grown.stop(signal.SIGKILL)
+        for name in ("a2", "a3"):
+            grown.kill_peer(name)
+        for directory in directories:
+            change_disk(directory, grown.root / "copies" / directory.name)
+        for name in ("a2", "a3"):
+            grown.start_peer(name)
+        grown.spawn(*SERVE)
+
+    def roll_back(directory, copy):
+        shutil.rmtree(directory)
+        copy.rename(directory)
+
+    def is_closed():
+        assert typed(["get", "-c", "one", "--key", "ann"], grown.root)[0] != 0
+        return "[backup-closed]" in typed(["doctor"], grown.root)[1]
+
+    grown.wait_until_healthy()
+    grown.stele("put", "-c", "all", "--key", "ann", content=b"her address")
+    restart_all(shutil.copytree)
+    grown.wait_until_healthy()
+    receipt = typed(["erase", "--key", "ann", "-o", "json"], grown.root)[1]
+    assert json.loads(receipt)["backed_up"]
+    restart_all(roll_back)
+    wait_until(is_closed, WITHIN_S)
+    grown.stele("restore", "backup")
+    for name in ("a1", "a2", "a3"):
+        grown.stele("trust", "--yes", name)
+    grown.wait_until_healthy()
+    assert "delete" in grown.stele("get", "--key", "ann", exit_code=1)
+
+
 def test_the_saved_files_bring_a_lost_first_host_back(grown, monkeypatch):
     def prepare(*options, exit_code):
         words = "serve", *SERVE, "--prepare-only", "--advertise", NEW_HOST, *options

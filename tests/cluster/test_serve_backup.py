@@ -203,4 +203,7 @@ def test_erasure_waits_for_a_follower_that_has_never_registered(host):
     host.spawn(*BACKUP)
     wait_until(lambda: "follower.exited" in host.errors, WITHIN_S)
     body = {"subject": "ann", "record_missing": True}
+    # The directory may be a snapshot from before its first backup.
+    assert call("POST", f"{host.url}/subjects/erase", body).status == 503
+    host.stele("backup", "--accept-loss")
     assert call("POST", f"{host.url}/subjects/erase", body).json["backed_up"] is False

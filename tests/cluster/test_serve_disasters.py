@@ -15,9 +15,11 @@ from cluster.directory import ClusterDirectory
 from cluster.local import foreground
 from cluster.local.writer_id import read_writer_id
 from kvnode.storage.restore_marker import mark_as_outdated
+from kvnode.views.nodes import AWAITING_FOLLOWER_REASON
 from scripts.stage.cluster import wait_until
 from tests.cluster.served import PATIENT, WITHIN_S, Served
 from tests.support.backups import stored_files
+from tests.support.clusters import typed
 from tests.support.layered_backups import flip_bit
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("serve disasters")]
@@ -82,13 +84,61 @@ def check_current(host):
     assert "delete" in host.stele("get", "--key", "erased", exit_code=1)
 
 
-def test_running_host_catches_up_once_its_target_is_back(host):
-    roll_back(host)
+def start_without_share(host):
     (host.root / "backup").rename(host.root / "unmounted")
+    host.spawn(*BACKUP, "--interval=0.5")
+    wait_until(lambda: "follower.warned" in host.errors, WITHIN_S)
+    assert "serves no client until its backup can be read" in host.errors
+    assert AWAITING_FOLLOWER_REASON in host.stele("get", "--key", "early", exit_code=1)
+
+
+def wait_for_banners(host, count):
+    wait_until(lambda: (host.root / "out").read_text().count("Stele is ready") == count, WITHIN_S)
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_host_serves_nothing_until_its_share_is_back(host, is_rolled_back):
+    if is_rolled_back:
+        roll_back(host)
+    start_without_share(host)
+    (host.root / "unmounted").rename(host.root / "backup")
+
+    def is_ready():
+        assert typed(["get", "--key", "erased"], host.root)[0] != 0
+        return "Stele is ready" in (host.root / "out").read_text()
+
+    wait_until(is_ready, WITHIN_S)
+    check_current(host)
+
+
+def test_replaced_host_waits_for_its_share_and_then_stops(host):
+    host.stele("serve", "new", *RESTORE, "--port", str(host.port), "--prepare-only")
+    start_without_share(host)
+    (host.root / "unmounted").rename(host.root / "backup")
+    assert host.process.wait(WITHIN_S) == 2
+    assert "another host has taken" in host.errors
+    assert "Stele is ready" not in (host.root / "out").read_text()
+
+
+def test_erasure_is_incomplete_until_the_followed_backup_has_it(host):
     host.start(*BACKUP, "--interval=0.5")
+    (host.root / "backup").rename(host.root / "unmounted")
+    erase = "erase", "--key", "early"
+    assert "INCOMPLETE" in host.stele(*erase, "--timeout-s=3", exit_code=1)
+    (host.root / "unmounted").rename(host.root / "backup")
+    assert "No restore of the followed backup" in " ".join(host.stele(*erase).split())
+    assert read_manifest(host.root / "backup").documents == 1
+
+
+def test_host_that_serves_unchecked_catches_up_once_its_target_is_back(host):
+    roll_back(host)
+    start_without_share(host)
+    wait_until(lambda: "run `stele backup --accept-loss`" in host.errors, WITHIN_S)
+    host.stele("backup", "--accept-loss")
+    wait_for_banners(host, 1)
     host.stele("put", "--key", "meanwhile", content=b"meanwhile")
     (host.root / "unmounted").rename(host.root / "backup")
-    wait_until(lambda: (host.root / "out").read_text().count("Stele is ready") == 2, WITHIN_S)
+    wait_for_banners(host, 2)
     check_current(host)
     assert "copied data files" not in host.stele("doctor", exit_code=1)
     assert host.stop(signal.SIGTERM) == 0
@@ -239,6 +289,8 @@ def test_host_keeps_its_documents_if_it_starts_with_the_backup_that_it_left(host
     wait_until(lambda: "follower.warned" in host.errors, WITHIN_S)
     assert "Pass the location of that other backup" in host.errors
     assert "To return to this one" in host.errors
+    assert AWAITING_FOLLOWER_REASON in host.stele("get", "--key", "erased", exit_code=1)
+    host.stele("backup", "--accept-loss")
     assert host.stele("get", "--key", "erased").strip() == "erased"
 
     host.stele("restore", "backup")

@@ -204,11 +204,11 @@ def test_deployments_have_the_access_of_backup_jobs_and_the_follower_pauses_for_
     restoring = rendered(*values, "restore.inPlace=true")
     assert restoring[name]["spec"]["replicas"] == 0
     assert restoring["Deployment", "docs-tools"]["spec"]["replicas"] == 1
-    waits_s = [
-        found["ConfigMap", "docs-scripts"]["data"]["startup_wait_s"]
+    has_follower = [
+        found["ConfigMap", "docs-scripts"]["data"]["has_follower"]
         for found in (before, manifests, restoring)
     ]
-    assert waits_s == ["0", "300", "0"]
+    assert has_follower == ["", "yes", ""]
 
 
 def test_tools_pod_needs_a_backup_and_can_be_turned_off():

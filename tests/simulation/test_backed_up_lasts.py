@@ -200,6 +200,7 @@ async def test_restarted_nodes_supply_content_while_another_is_down(cluster, wri
         await backup.erase()
         cluster.kill(*cluster.nodes)
         await cluster.restart("a1", "a2")
+        await on(cluster, "a1", lambda node: node.followed_backup.accept_loss())
         await create(cluster, "a1", "other", "bob")
         await backup.write(writer)
         assert backup.contents() == ["<other>"]

@@ -212,6 +212,7 @@ async def test_fork_of_the_backup_is_not_mistaken_for_its_successor(cluster):
     cluster.replace_disk("a1", image)
     await cluster.restart("a1")
     await asyncio.sleep(2)
+    cluster.nodes["a1"].serving.client_gate.stop_waiting()
     await cluster.create("a1", "only in the fork")
     fork = BackupHost(cluster, "fork", BackupWatch(cluster, Target(files)))
     fork.follow(_INTERVAL_S)

@@ -91,9 +91,13 @@ class MarkedNodes:
             if node in errors or node not in available
         }
 
+    @property
+    def is_majority(self) -> bool:
+        return 2 * len(self._marks) > len(self.client.cluster_info.members)
+
     def require_majority(self) -> None:
         """Raise BackupError if all the marked nodes may have missed another backup's start."""
-        if 2 * len(self._marks) <= len(self.client.cluster_info.members):
+        if not self.is_majority:
             raise BackupError(
                 "too few nodes were read to check that no other backup follows the cluster "
                 f"({describe_unread(self.unread)}). Check `stele status`, or pass --take-over."

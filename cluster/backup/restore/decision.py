@@ -2,9 +2,9 @@
 
 Rules
 -----
-1. A directory with data serves unless its backup *proves* that it is outdated. So a target that is
-   down, empty, damaged or another cluster's blocks no start. The follower keeps checking, and has
-   the node stop and decide again.
+1. A directory with data starts unless its backup *proves* that it is outdated. If the target is
+   down, empty, damaged or another one, the node admits no client until its follower has compared
+   it (``is_compared``). The follower keeps checking, and has the node stop and decide again.
 2. A directory that was once found outdated stays so until it has caught up, even without a target.
 3. A rolled-back directory catches up by merging the backup. That needs every tombstone since the
    rollback. If some may have been purged, or are in a damaged file, the database is set aside.
@@ -26,6 +26,7 @@ import msgspec
 
 from cluster.backup.format.manifest import Manifest
 from cluster.backup.writer.lineage import Host, Standing, judge_host
+from kvnode.views.follower import is_old_copy
 
 
 class Directory(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,6 +146,16 @@ def decide(
     if has_damaged_files:
         return Decision(Action.RESTORE if wishes.salvage else Action.REFUSE, Reason.DAMAGED)
     return decision
+
+
+def is_compared(directory: Directory, backup: Manifest | NoManifest) -> bool:
+    """Return whether a directory that may start has been checked against its backup (rule 1)."""
+    if isinstance(backup, NoManifest):
+        return backup is NoManifest.ABSENT and not directory.followed_id
+    state = backup.following
+    if state is None or state.id != directory.followed_id:
+        return False
+    return not is_old_copy(directory.commits.get(state.id, 0), state.commit)
 
 
 def _decide_without_data(

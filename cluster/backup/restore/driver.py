@@ -57,7 +57,7 @@ from kvnode.views.backup import (
     BackupClusterInfo,
     RestoreResult,
 )
-from kvnode.views.follower import BackupName, encode_backup_commit
+from kvnode.views.follower import BackupName, GateOrder, encode_backup_commit
 from kvnode.views.formatting import format_count
 
 RETRY_FOR_S_DEFAULT: Final = 60.0
@@ -284,3 +284,6 @@ def _let_follower_resume(cluster: Cluster, manifest: Manifest, options: RestoreO
     if options.is_unattended:
         # Until the follower has started, erasures would otherwise report that there is no backup.
         cluster.send_to_any(routes.FOLLOW(body=BackupName(state.id)))
+    elif cluster.send_to_any(routes.FOLLOWED_BACKUP()).backup_id in ("", state.id):
+        # The restore is as good as the verdict of a follower, which may be stopped until now.
+        cluster.send_to_any(routes.FOLLOWER_GATE(body=GateOrder()))

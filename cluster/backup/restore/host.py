@@ -61,6 +61,9 @@ class Host(Protocol):
     def create_planned_cluster(self) -> None:
         """Create the cluster of ``plan_cluster``, unless an interrupted restore has done so."""
 
+    def mark_as_compared(self) -> None:
+        """Let the node of this start serve without waiting for its follower."""
+
     # Restores
 
     def plan_cluster(self, storage: Storage, manifest: Manifest) -> None:

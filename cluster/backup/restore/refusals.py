@@ -1,4 +1,4 @@
-"""The messages of a start that refuses to serve, or that serves with a warning."""
+"""The messages of a start that refuses to serve, or that continues with a warning."""
 
 from typing import Final
 
@@ -73,13 +73,13 @@ def describe_override(host: Host) -> str:
 def describe_doubt(
     host: Host, target: str, reason: Reason, directory: Directory, problem: str
 ) -> str:
-    """Return the warning for a directory that serves, without its period, or ""."""
+    """Return the warning for a directory that starts, without its period, or ""."""
     if reason is Reason.EARLIER_REHEARSAL:
         return _describe_earlier_rehearsal(host, target)
     if reason is Reason.LEFT:
         return (
-            f"{host} has left {target} for another backup, so it keeps its documents, and is not "
-            "backed up now. Pass the location of that other backup to --backup"
+            f"{host} has left {target} for another backup, so it keeps its documents, but serves "
+            "no client now. Pass the location of that other backup to --backup"
         )
     if reason is Reason.DISPUTED:
         return (
@@ -87,7 +87,7 @@ def describe_doubt(
             "updated. See `stele doctor`"
         )
     if reason is Reason.NO_MANIFEST and (directory.followed_id or directory.has_lost_database):
-        return f"{host} is checked against its backup once that can be read: {problem}"
+        return f"{host} serves no client until its backup can be read: {problem}"
     return ""
 
 

@@ -28,6 +28,7 @@ from cluster.backup.restore.decision import (
     Reason,
     Wishes,
     decide,
+    is_compared,
 )
 from cluster.backup.restore.driver import Restored, RestoreOptions, check_restorable, restore
 from cluster.backup.restore.host import Host
@@ -44,7 +45,7 @@ from cluster.terminal import Report
 from kvnode.views import routes
 
 UNREACHABLE_ADVICE: Final = "the node has no complete data, so it needs that target to start"
-#: How long a directory with data waits for its target, before it starts without.
+#: How long a directory with data waits for its target, before its node starts to wait instead.
 _TARGET_TIMEOUT_S: Final = 10.0
 _RESUME_ADVICE: Final = "run the same command to continue the restore"
 _REASONS_TO_RESTORE: Final = {
@@ -95,6 +96,7 @@ class _Start:
             if self._wishes.salvage:
                 raise UsageError(f"{storage} has no backup to restore. Check the location.")
             host.create_cluster(storage)
+            host.mark_as_compared()
             return None
         assert manifest is not None
         host.plan_cluster(storage, manifest)
@@ -111,7 +113,8 @@ class _Start:
         files = host.read_files()
         assert files is not None
         probe = host.probe_target(target, None if files.is_marked_outdated else _TARGET_TIMEOUT_S)
-        if (directory := host.read_database(files, probe.manifest)) is None:
+        stored = directory = host.read_database(files, probe.manifest)
+        if directory is None:
             # The node waits for such errors to pass, and its follower then repeats the check.
             problem = f"the database in {host} cannot be read"
             directory, probe = files, replace(probe, manifest=None, problem=problem)
@@ -121,6 +124,8 @@ class _Start:
             doubt = refusals.describe_doubt(host, target, reason, directory, probe.problem)
             for warning in filter(None, (probe.warning, doubt)):
                 self._report.warn(f"stele: {warning}.")
+            if stored and is_compared(stored, manifest or probe.absence):
+                host.mark_as_compared()
             return None
         if action is not Action.REFUSE or reason is Reason.REPLACED:
             # A full disk must not hide the actual reason. The next start finds that again.
@@ -238,6 +243,7 @@ class _Start:
             if restored.losses and not self._wishes.rehearse:
                 # No host may continue this backup, or try to catch up with it.
                 self._claim(backup, generate_writer_id())
+        host.mark_as_compared()
         return Restoration(restored, backup.manifest)
 
     def _claim(self, backup: Backup, writer: str) -> Manifest:

@@ -11,17 +11,16 @@ Rules
 2. The backup's history is this cluster's own. Either the manifest has the cluster's instance id and
    one of its addresses, or the cluster has lost all disks, and knows of no backup. Earlier releases
    write no instance id, so a cluster that was behind before its upgrade keeps serving.
-3. No running node has ever been current with the backup. A rollback restarts every node, so such a
-   node shows that a copy of the disks has continued the backup. The cluster gets a new instance id,
-   which keeps that knowledge through restarts.
+3. The cluster has not been current with the backup since its last full stop. A rollback stops every
+   node, so otherwise a copy of the disks has continued the backup. The cluster then gets a new
+   instance id, which keeps that knowledge through a full stop.
 4. The cluster follows no other backup.
 5. A comparison finds a revocation or a delete that the cluster lacks. Lost creates close nothing.
-6. Waiting nodes are released by any verdict, and by a target that cannot be read. Only nodes that
-   cannot be read leave the verdict open.
+6. Waiting nodes are released only by a comparison with their own, current backup. A target or a
+   node that cannot be read leaves the verdict open, and so does another or an older backup.
 """
 
-from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager
+from collections.abc import Collection
 from enum import Enum, auto
 from typing import Final
 
@@ -29,7 +28,7 @@ from cluster.backup.format.index import Index
 from cluster.backup.format.manifest import FollowState, Manifest, describe_invalid_access
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.nodes.marks import MarkedNodes, send_gate_order
-from cluster.backup.storage.backends import BackupError, Storage
+from cluster.backup.storage.backends import Storage
 from cluster.backup.writer.comparing import BackupComparison, Baseline
 from cluster.backup.writer.verdict import Facts, judge
 from kvnode.state.registry_kinds import REVOCATION, expiry_time_s
@@ -110,16 +109,6 @@ async def lacks_delete(client: BackupClient, storage: Storage, manifest: Manifes
     return False if has_read_all else None
 
 
-@asynccontextmanager
-async def releasing_if_unreadable(client: BackupClient) -> AsyncIterator[None]:
-    """Release the waiting nodes if the enclosed access to the backup fails (rule 6)."""
-    try:
-        yield
-    except BackupError, OSError:
-        await send_gate_order(client, GateOrder())
-        raise
-
-
 class Closer:
     """Gives the nodes a verdict at the start of each update."""
 
@@ -128,11 +117,12 @@ class Closer:
         #: for. Until either changes, another one would only repeat that.
         self._cleared: tuple[FollowState, frozenset[str]] | None = None
 
-    async def review(self, storage: Storage, manifest: Manifest | None, nodes: MarkedNodes) -> None:
+    async def review(
+        self, storage: Storage, manifest: Manifest | None, nodes: MarkedNodes, *, may_release: bool
+    ) -> None:
         """Apply the module's rules. Raises BackupError or OSError if the backup cannot be read."""
-        async with releasing_if_unreadable(nodes.client):
-            order = await self._decide(storage, manifest, nodes) if manifest else GateOrder()
-        if order is not None:
+        order = await self._decide(storage, manifest, nodes) if manifest else GateOrder()
+        if order is not None and (may_release or order != GateOrder()):
             await send_gate_order(nodes.client, order)
 
     async def _decide(

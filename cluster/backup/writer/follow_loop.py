@@ -8,6 +8,8 @@ Rules
 3. An outage never ends the loop. A wrong location or key does, but only before the first complete
    update, when somebody is likely to see the error.
 4. The last update starts after the request to stop.
+5. A long pause ends early for a node that has started, and waits for the follower's verdict.
+6. A slow update is reported while it runs, because it has no error, and may take hours.
 """
 
 import asyncio
@@ -27,6 +29,11 @@ _CLEAN_UP_SLICE_S: Final = 4.0
 #: The shortest pause, relative to the work before it, and the limit of that.
 _PAUSE_RATIO: Final = 0.25
 _REQUIRED_PAUSE_MAX_S: Final = 2.0
+_SLOW_UPDATE_S: Final = 30.0
+_SLOW_REPORT_INTERVAL_MAX_S: Final = 600.0
+_WAITING_NODES_POLL_S: Final = 5.0
+#: A timer may fire slightly early, which must not cause another poll.
+_POLL_SLACK_S: Final = 0.01
 
 
 class CleanUpFailed(BackupError):
@@ -43,18 +50,25 @@ async def keep_following(
     interval_s: float,
     stop: asyncio.Event,
     report: Callable[[Outcome], None],
+    report_slow: Callable[[float], None] = lambda _: None,
 ) -> None:
     """Run a follower until ``stop`` is set. Raises WrongTarget (rule 3)."""
     clock, has_followed = asyncio.get_running_loop().time, False
 
+    async def sleep(for_s: float) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stop.wait(), for_s)
+
     async def pause(busy_since_s: float, until_s: float = 0.0) -> None:
         required_s = min(_PAUSE_RATIO * (clock() - busy_since_s), _REQUIRED_PAUSE_MAX_S)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(stop.wait(), max(required_s, until_s - clock()))
+        await sleep(min(max(required_s, until_s - clock()), _WAITING_NODES_POLL_S))
+        while until_s - clock() > _POLL_SLACK_S and not (stop.is_set() or _is_awaited(connect)):
+            await sleep(min(until_s - clock(), _WAITING_NODES_POLL_S))
 
     while True:
         is_last, started_s = stop.is_set(), clock()
         outcome: Outcome
+        watching = asyncio.create_task(_watch_update(started_s, report_slow))
         try:
             outcome = await follower.update(connect())
             has_followed |= outcome.is_complete
@@ -62,6 +76,8 @@ async def keep_following(
             if isinstance(error, WrongTarget) and not has_followed:
                 raise
             outcome = error
+        finally:
+            watching.cancel()
         report(outcome)
         if is_last:
             return
@@ -74,6 +90,25 @@ async def keep_following(
             await pause(started_s)
             started_s = clock()
         await pause(started_s, next_s)
+
+
+async def _watch_update(started_s: float, report_slow: Callable[[float], None]) -> None:
+    """Apply rule 6, with the time that the update has taken so far."""
+    await asyncio.sleep(_SLOW_UPDATE_S)
+    while True:
+        report_slow(taken_s := asyncio.get_running_loop().time() - started_s)
+        await asyncio.sleep(min(taken_s, _SLOW_REPORT_INTERVAL_MAX_S))
+
+
+def _is_awaited(connect: Callable[[], BackupClient]) -> bool:
+    """Apply rule 5."""
+    try:
+        client = connect()
+        client.refresh()
+    except CommandError, OSError:
+        # No node responds, so none can be released. The next update reports the outage.
+        return False
+    return client.cluster_info.awaits_follower
 
 
 async def _clean_up(follower: Follower, for_s: float, report: Callable[[Outcome], None]) -> None:

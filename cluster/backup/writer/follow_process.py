@@ -33,6 +33,7 @@ def follow_until_signal(
     key_file: KeyFile,
     interval_s: float,
     report: Callable[[Outcome], None],
+    report_slow: Callable[[float], None],
 ) -> bool:
     """Run a follower, and return whether its last update was complete. Raises CommandError."""
     connections, is_following = _Connections(cluster), False
@@ -50,7 +51,7 @@ def follow_until_signal(
 
     async def run() -> None:
         with _stop_on_signal() as stop:
-            await keep_following(follower, connect, interval_s, stop, note)
+            await keep_following(follower, connect, interval_s, stop, note, report_slow)
 
     with (
         closing(follower),

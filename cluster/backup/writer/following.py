@@ -48,7 +48,7 @@ from cluster.backup.nodes.marks import MarkedNodes, describe_unread
 from cluster.backup.storage.backends import BackupDamaged, BackupError, LockTimeout, Storage
 from cluster.backup.writer import lineage
 from cluster.backup.writer.cleaning import Cleaner, CleanUpResult
-from cluster.backup.writer.closing import Closer, releasing_if_unreadable
+from cluster.backup.writer.closing import Closer
 from cluster.backup.writer.comparing import Baseline
 from cluster.backup.writer.healing import Healer, NotHealed, find_damaged_files
 from cluster.backup.writer.lineage import FollowingRefused as FollowingRefused  # noqa: PLC0414
@@ -66,7 +66,7 @@ from cluster.backup.writer.updating import NewLayer, partitions_per_group, with_
 from cluster.backup.writer.verdict import Facts, Verdict
 from cluster.backup.writer.working_index import KnownPartition
 from kvnode.views.backup import MERKLE_TREES_PER_REQUEST_MAX, BackupClusterInfo, name_of_location
-from kvnode.views.follower import INSTANCE_ID_BYTES, MarkRequest
+from kvnode.views.follower import INSTANCE_ID_BYTES, MarkRequest, is_old_copy
 from kvnode.views.formatting import format_count
 
 #: A follower that stands by takes over after this long without a sign of the other one.
@@ -173,8 +173,7 @@ class Follower:
     async def update(self, client: BackupClient) -> Update:
         """Add the cluster's changes to the backup, and report that to the nodes."""
         try:
-            async with releasing_if_unreadable(client):
-                await self._heal_if_due(client)
+            await self._heal_if_due(client)
             if update := await self._confirm_if_idle(client):
                 return update
             with suppress(TargetChanged):
@@ -202,7 +201,8 @@ class Follower:
         assert state is not None
         nodes = MarkedNodes(client, state.id)
         await nodes.mark()
-        if nodes.covers_more or nodes.followed_ids != {state.id}:
+        is_awaited = client.cluster_info.awaits_follower
+        if is_awaited or nodes.covers_more or nodes.followed_ids != {state.id}:
             return None
         new, changed = await self._start_layer(session, nodes)
         if changed or nodes.unread or self._needs_commit(session, state, nodes, new):
@@ -217,17 +217,17 @@ class Follower:
 
     async def _try_update(self, client: BackupClient) -> Update:
         self._may_clean = False
-        async with releasing_if_unreadable(client):
-            storage = self._storage = self._storage or self._open_storage()
-            found = self._read_and_check_manifest(storage, client.cluster_info)
+        storage = self._storage = self._storage or self._open_storage()
+        found = self._read_and_check_manifest(storage, client.cluster_info)
         state = found.following if found else None
         state = state or FollowState(self._random_bytes(_BACKUP_ID_BYTES).hex())
         nodes = MarkedNodes(client, state.id)
         await nodes.mark(position := MarkRequest(state.id, state.commit, state.reserved))
-        if found and self._is_outdated(found, nodes):
+        if is_outdated := found is not None and self._is_outdated(found, nodes):
             await nodes.mark(replace(position, is_outdated=True))
         await self._register_with_emptied_cluster(state, nodes)
-        await self._closer.review(storage, found, nodes)
+        may_release = not is_outdated and self._is_clusters_backup(state, nodes)
+        await self._closer.review(storage, found, nodes, may_release=may_release)
         try:
             self._check_lineage(storage, found, state, nodes)
             if await self._should_stand_by(state, nodes):
@@ -244,7 +244,7 @@ class Follower:
         if session.target.manifest.following:
             await nodes.follow()
             # An old copy needs the permission until its first commit.
-            self._may_take_over &= nodes.commit > state.commit + 1
+            self._may_take_over &= is_old_copy(nodes.commit, state.commit)
         return await self._update_backup(session, state, nodes)
 
     def _read_and_check_manifest(
@@ -273,6 +273,18 @@ class Follower:
         host = lineage.Host(self._writer, authority, nodes.commit, min(nodes.followed_ids or {""}))
         return bool(self._writer) and lineage.judge_host(found, host).is_outdated
 
+    def _is_clusters_backup(self, state: FollowState, nodes: MarkedNodes) -> bool:
+        """Return whether no other backup may have an erasure that the cluster lacks."""
+        if self._may_take_over:
+            return True
+        if followed := self._followed_ids(nodes):
+            return state.id in followed and not is_old_copy(nodes.commit, state.commit)
+        return nodes.is_majority
+
+    def _followed_ids(self, nodes: MarkedNodes) -> set[str]:
+        # A cluster that has lost its disks no longer knows that it had a follower.
+        return nodes.followed_ids or {own.id for own in self._own_states}
+
     async def _register_with_emptied_cluster(self, state: FollowState, nodes: MarkedNodes) -> None:
         """Make the cluster report a lag until its restore, instead of having no follower."""
         if nodes.followed_ids:
@@ -288,8 +300,7 @@ class Follower:
         if found:
             lineage.check_cluster_knows_backup(storage, found, nodes.client.cluster_info)
         if not self._may_take_over:
-            # A cluster that has lost its disks no longer knows that it had a follower.
-            followed = nodes.followed_ids or {own.id for own in self._own_states}
+            followed = self._followed_ids(nodes)
             if not followed:
                 nodes.require_majority()
             lineage.check_is_followed(storage, found, followed)

@@ -43,7 +43,7 @@ from cluster.backup.format.manifest import (
 from cluster.backup.storage.backends import BackupError, Storage
 from cluster.backup.writer.verdict import Verdict
 from kvnode.views.backup import BackupClusterInfo
-from kvnode.views.follower import lacks_update
+from kvnode.views.follower import is_old_copy, lacks_update
 
 #: The number of random bytes in a stride. Ten updates per second then last for 1,700 years.
 STRIDE_BYTES: Final = 3
@@ -160,7 +160,7 @@ def check_cluster_is_current(storage: Storage, state: FollowState, cluster_commi
 
 def check_target_is_current(storage: Storage, state: FollowState, cluster_commit: int) -> None:
     """Raise FollowingRefused if the target lacks updates that were reported as saved (rule 3)."""
-    if cluster_commit > state.commit + 1:
+    if is_old_copy(cluster_commit, state.commit):
         raise FollowingRefused(
             f"{storage} is an old copy of the backup that follows this cluster, so it is not "
             "updated. Put the current backup there, or pass --take-over to continue with this copy."

@@ -352,7 +352,7 @@ spec:
         - -c
         - >-
           export STELE_PINNED_SETTINGS="`cat /etc/stele/pinned`";
-          export STELE_STARTUP_WAIT_S="`cat /chart/stele_chart/startup_wait_s`";
+          export STELE_HELM_HAS_FOLLOWER="`cat /chart/stele_chart/has_follower`";
           exec timeout --foreground --preserve-status --kill-after=60 0 stele "$@"
         - stele
       args: [run, /etc/stele/node.stele, --directory=/var/lib/stele]

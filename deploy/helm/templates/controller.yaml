@@ -27,6 +27,6 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "suffix" "-scripts") | nindent 2 }}
 data: {{- (.Files.Glob "stele_chart/*.py").AsConfig | nindent 2 }}
-  # How long a starting cluster waits for the follower to compare it with the backup. It is not in
-  # the nodes' template, where a change would restart them.
-  startup_wait_s: {{ ternary "300" "0" (and (not (empty (include "stele.hasFollower" .))) (empty $v.restore.inPlace)) | quote }}
+  # Nodes on empty volumes know of no follower, but must wait for it too. This is not in the nodes'
+  # template, where a change would restart them.
+  has_follower: {{ ternary "yes" "" (and (not (empty (include "stele.hasFollower" .))) (empty $v.restore.inPlace)) | quote }}

@@ -45,6 +45,7 @@ from kvnode.views.follower import (
     NodeMark,
     Reservation,
     encode_backup_commit,
+    is_old_copy,
     lacks_update,
 )
 
@@ -84,8 +85,6 @@ class FollowedBackup(ServiceBase):
         super().__init__(context)
         self._registry = registry
         self._sync, self._gate = sync, gate
-        #: The backup whose newest commit number this process has had, if any.
-        self._was_current_with = ""
         self._confirmed: _Mark | None = None
         #: Whether this process runs a follower.
         self.expects_follower = expects_follower
@@ -118,6 +117,7 @@ class FollowedBackup(ServiceBase):
         if backup_id := self.backup_id:
             await self._set_followed("")
             self._log.info("backup.unfollowed", backup=backup_id)
+        self._gate.stop_waiting()
         return self.report()
 
     async def mark(self, request: MarkRequest) -> NodeMark:
@@ -125,8 +125,9 @@ class FollowedBackup(ServiceBase):
         commit = self._registry.backup_commits.get(request.backup_id, 0)
         if request.commit and self.backup_id in ("", request.backup_id):
             self._position = request
-            if not lacks_update(commit, request.commit, request.reserved):
-                self._was_current_with = request.backup_id
+            is_behind = lacks_update(commit, request.commit, request.reserved)
+            if not (is_behind or is_old_copy(commit, request.commit)):
+                self._gate.current_with = request.backup_id
         if request.is_outdated:
             self.on_outdated()
         mark = _Mark(
@@ -147,7 +148,7 @@ class FollowedBackup(ServiceBase):
             covers_more,
             instance=None if is_never_closed else self._registry.instance_id,
             process=mark.process.hex(),
-            has_been_current=self._was_current_with == request.backup_id,
+            has_been_current=self._gate.current_with == request.backup_id,
             has_closure=self._gate.has_closure,
             backup_ids=tuple(self._registry.backup_commits),
         )
@@ -160,7 +161,7 @@ class FollowedBackup(ServiceBase):
         self._registry.merge([entry], self._sync.now_s)
         if request.instance and not self._registry.instance_id:
             self._sync.adopt_instance_id(request.instance)
-        self._was_current_with = request.backup_id
+        self._gate.current_with = request.backup_id
         await self._disk.wait_until_durable()
         return self.report()
 

@@ -91,8 +91,18 @@ async def any_rollback_closes(*_):
     ClientGate,
     "_is_open",
     "waiting for the follower",
-    run_test(tests.test_rolling_restart_needs_no_follower, has_gate=True),
+    run_test(tests.test_rolling_restart_needs_no_follower),
 )
 async def open_peer_ends_no_wait(*_):
     """Rule 4."""
     return False
+
+
+@instead(
+    ClientGate,
+    "_inherit_history",
+    _CLOSES,
+    run_test(tests.test_copy_and_rolling_restart_close_nothing),
+)
+async def restart_forgets_the_history(*_):
+    """Rule 6."""

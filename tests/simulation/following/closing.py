@@ -7,10 +7,11 @@ numbers, so it changes nothing in the history.
 Rules
 -----
 I115  A cluster that lacks a backed-up delete on all its disks is closed, and stays so through
-      restarts. If it waits for its follower, it never serves before that. A whole restore opens it,
-      with those deletes, and so does an accepted loss.
+      restarts. Until then it waits, if its disks or its deployment know of the follower. A whole
+      restore opens it, with those deletes, and so does an accepted loss.
 I116  Nothing else closes a cluster: no fault of a history, no minority of old or empty disks, no
-      node that is down, no target that cannot be read, and no backup of another instance.
+      node that is down, no target that cannot be read, and no backup of another instance. Only the
+      node and the target keep it waiting.
 """
 
 import asyncio
@@ -24,8 +25,9 @@ from cluster.backup.format.manifest import read_manifest, write_manifest
 from cluster.backup.storage.backends import BackupError
 from cluster.backup.writer.following import Follower
 from kvnode.model.record import Create, Tombstone
+from kvnode.services.backup.gate import BackupCheck
 from kvnode.topology.ids import is_derived_from_key
-from kvnode.views.nodes import BEHIND_BACKUP_REASON
+from kvnode.views.nodes import AWAITING_FOLLOWER_REASON, BEHIND_BACKUP_REASON
 from tests.simulation import commands
 from tests.simulation.admin import admin_api_of
 from tests.simulation.checker.history import Kind
@@ -43,7 +45,6 @@ _INTERVAL_S = 1.0
 #: Nodes may need this many intervals until all their replicas can be read.
 _UPDATES_MAX = 15
 _HARMLESS_UPDATES = 3
-_WAIT_S = 600.0
 _REPLICATED_S = 1.0
 
 
@@ -111,7 +112,7 @@ class _Starts:
         images = old.images
         if case == "old minority":
             images = current.images | {node: chance.choice([old.images, self._empty])[node]}
-        await self._start(images, _WAIT_S)
+        await self._start(images, BackupCheck.REQUIRED)
         if case == "unreachable target":
             self._target.is_unreachable = True
         elif case == "damaged manifest":
@@ -125,14 +126,15 @@ class _Starts:
         for _ in range(_HARMLESS_UPDATES):
             await self._update()
         check_never_closed(cluster, self._watch)
-        if case != "node down" and self._reasons() != {""}:
-            self._watch.violated("I116", f"the nodes keep waiting after this: {case}")
+        expected = AWAITING_FOLLOWER_REASON * (case in ("unreachable target", "damaged manifest"))
+        if case != "node down" and self._reasons() != {expected}:
+            self._watch.violated("I116", f"the nodes report {self._reasons()} after this: {case}")
         self._lost.met[_LEFT_OPEN] += 1
 
     async def _start_after_loss(self, old):
         """Start on old disks, or on empty ones for None. Returns whether the cluster is closed."""
-        wait_s = self._chance.choice([0.0, _WAIT_S])
-        await self._start(old.images if old else self._empty, wait_s)
+        check = self._chance.choice([BackupCheck.IF_FOLLOWED, BackupCheck.REQUIRED])
+        await self._start(old.images if old else self._empty, check)
         has_served = False
         for _ in range(_UPDATES_MAX):
             has_served |= "" in self._reasons()
@@ -144,7 +146,7 @@ class _Starts:
         else:
             self._watch.violated("I115", f"{self._reasons()} without {self._lost_deletes(old)[0]}")
             return False
-        if wait_s and has_served:
+        if has_served and (old or check is BackupCheck.REQUIRED):
             self._watch.violated("I115", "a node has served before the follower's verdict")
         self._lost.met[_CLOSED] += 1
         self._missing = self._lost_deletes(old)
@@ -175,14 +177,14 @@ class _Starts:
                 self._watch.violated("I115", f"a restore has not repeated {removal}")
         return not counts.skipped_as_possibly_deleted
 
-    async def _start(self, images, wait_s):
+    async def _start(self, images, check):
         """Start all nodes and a new follower, with the backup as it was at the loss."""
         cluster = self.cluster
         if self._follower:
             cluster.kill(*(name for name, each in cluster.machines.items() if each.process.running))
         for name, machine in cluster.nodes.items():
             machine.disk.replace(images[name])
-            machine.startup_wait_s = wait_s
+            machine.backup_check = check
         self._target = Target(self._watch.target.files)
         now_ms = SimClock(cluster.loop.time).wall_ms
         self._follower = Follower(

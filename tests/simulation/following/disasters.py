@@ -7,8 +7,8 @@ it changes nothing in the history.
 
 Rules
 -----
-I109  A host that may reach its backup serves nothing that the backup knows to be erased or deleted.
-      After the faults, exactly one host serves. A current host serves at once.
+I109  A host serves nothing that its backup knows to be erased or deleted, and waits while it cannot
+      read it. After the faults, exactly one host serves. A current host serves at once.
 I120  A host that serves keeps its backup, through a reboot too, until an operator confirms another.
 I121  A host that was given a new backup keeps its documents if it starts with the one that it left.
       A disk from before that move catches up with the new backup.
@@ -166,6 +166,9 @@ class _Story:
         if disaster.is_unreachable and host is self._hosts[0]:
             self._target.is_unreachable = True
             await self._until(lambda: host.is_serving, "I109: an unreachable target blocks a start")
+            await asyncio.sleep(2 * INTERVAL_S)
+            if host.admits_clients and self._target.is_unreachable:
+                self._watch.violated("I109", f"{host} serves without having read its backup")
             self._target.is_unreachable = False
 
     def _cut_power(self, host):
@@ -183,8 +186,7 @@ class _Story:
         self._met[STOPPED] += 1
 
     def _judge_start(self, host, is_restored):
-        if is_restored or host.has_probed_manifest:
-            self._watch.judge(dict(stored_copies(host)), f"I109: the started {host}")
+        self._watch.judge(dict(stored_copies(host)), f"I109: the started {host}")
         if not is_restored:
             return
         self._met[CAUGHT_UP if host.has_kept_database else RESTORED] += 1

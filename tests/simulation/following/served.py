@@ -21,6 +21,7 @@ from cluster.backup.restore.start import start
 from cluster.errors import CommandError
 from cluster.local import writer_id
 from kvnode.admin.health import run_readiness_checks
+from kvnode.services.backup.gate import BackupCheck
 from kvnode.state.registry import ClusterRegistry
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.topology.rings import build_initial_rings
@@ -112,9 +113,8 @@ class ServedHost:
         self.is_serving, self.has_kept_database, self.restore_count = False, bool(image), 0
         #: The error of each start that has failed since the last boot.
         self.errors = []
-        #: Whether the last start with data could read its backup's manifest.
-        self.has_probed_manifest = False
-        #: Called with this host, and with whether its start has restored anything.
+        self._is_compared = False
+        #: Called once clients are admitted, with this host and whether it has restored anything.
         self.on_serving = _ignore
         #: Called with this host when its follower has stopped it.
         self.on_outdated = _ignore
@@ -130,6 +130,10 @@ class ServedHost:
     def has_updated_since(self, since_s):
         """Whether the host serves, and its follower has completed an update after a time."""
         return self.is_serving and self._follower.completed_s > since_s
+
+    @property
+    def admits_clients(self):
+        return self.is_serving and not self.machine.node.client_gate.closed_reason()
 
     @property
     def writer(self):
@@ -175,6 +179,7 @@ class ServedHost:
             return start(self, "the target", wishes, report)
 
         while True:
+            self._is_compared = wishes.as_is
             try:
                 restoration = await run_command(self, command)
             except CommandError as error:
@@ -184,15 +189,25 @@ class ServedHost:
             else:
                 await self._start_node(is_restoring=False)
                 self.restore_count += bool(restoration)
-                self.on_serving(self, bool(restoration))
-                await self._serve_until_outdated(wishes, take_over)
+                await self._serve_until_outdated(wishes, take_over, bool(restoration))
 
-    async def _serve_until_outdated(self, wishes, take_over):
+    async def _serve_until_outdated(self, wishes, take_over, is_restored):
         is_outdated = asyncio.Event()
         if not wishes.as_is:
             self.machine.node.followed_backup.on_outdated = is_outdated.set
         self._follower.follow(INTERVAL_S, writer=self.writer, take_over=take_over)
         self.is_serving = True
+        gate, release = self.machine.node.client_gate, self.machine.node.client_gate.stop_waiting
+
+        def release_and_report():
+            was_waiting = gate.is_waiting
+            release()
+            if was_waiting:
+                self.on_serving(self, False)
+
+        gate.stop_waiting = release_and_report
+        if not gate.is_waiting:
+            self.on_serving(self, is_restored)
         await is_outdated.wait()
         self.mark_as_outdated()
         self._stop_node()
@@ -200,6 +215,8 @@ class ServedHost:
 
     async def _start_node(self, *, is_restoring):
         self.machine.on_built = lambda node: setattr(node, "is_restoring", is_restoring)
+        is_done = self._is_compared or is_restoring
+        self.machine.backup_check = BackupCheck.DONE if is_done else BackupCheck.REQUIRED
         self.machine.start()
         deadline_s = self.now_s() + _READY_S
         while self.machine.documents is None:
@@ -244,9 +261,7 @@ class ServedHost:
         return storage
 
     def probe_target(self, target, _):
-        probe = evidence.probe_storage(target, self.open_target)
-        self.has_probed_manifest = probe.manifest is not None
-        return probe
+        return evidence.probe_storage(target, self.open_target)
 
     def read_files(self):
         return self._files
@@ -271,6 +286,9 @@ class ServedHost:
 
     def create_planned_cluster(self):
         self._files = self._files or self._new_files(has_unfinished_restore=True)
+
+    def mark_as_compared(self):
+        self._is_compared = True
 
     def mark_as_outdated(self):
         self._files = replace(self._files, is_marked_outdated=True)

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from cluster.local import processes
 from kvnode import __main__ as node_main
-from kvnode.errors import CannotStart, ConfigError
-from kvnode.process import STARTUP_WAIT_VARIABLE, Signals, read_startup_wait_s, run_program
+from kvnode.errors import CannotStart
+from kvnode.process import Signals, run_program
 from kvnode.runtime.log import create_process_logger
 from kvnode.runtime.log_file import LogFile
 from kvnode.runtime.signals import block_signals_during_startup
@@ -351,13 +351,3 @@ def test_copy_of_the_log_keeps_only_its_newest_lines(tmp_path, monkeypatch):
     old, new = ((tmp_path / name).read_text() for name in ("a1.log.old", "a1.log"))
     assert 3200 <= len(old) <= 3300
     assert "".join(lines).endswith(old + new)
-
-
-def test_startup_wait_is_a_number_of_seconds_or_rejected(monkeypatch):
-    for text, seconds in {"": 0, "0": 0, "300": 300, "0.5": 0.5}.items():
-        monkeypatch.setenv(STARTUP_WAIT_VARIABLE, text)
-        assert read_startup_wait_s() == seconds
-    for text in ("5m", "-1", "nan", "inf"):
-        monkeypatch.setenv(STARTUP_WAIT_VARIABLE, text)
-        with pytest.raises(ConfigError, match=STARTUP_WAIT_VARIABLE):
-            read_startup_wait_s()

@@ -16,7 +16,7 @@ from cluster.planner import plan_cluster
 from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.views import routes
 from kvnode.views.backup import BackupClusterInfo, RestoreResult, encode_last_backup_time
-from kvnode.views.follower import encode_backup_commit
+from kvnode.views.follower import FollowedBackupView, encode_backup_commit
 from tests.support.admin import cluster_of_file, fake_admin_api
 from tests.support.backups import write_backup
 
@@ -45,6 +45,8 @@ def test_follower_resumes_only_after_a_whole_restore(tmp_path, monkeypatch, faul
             raise RequestRejected("the disk is full")
         if request.body == [encode_backup_commit(STATE.id, STATE.commit)]:
             events.append("commit")
+        if request.route is routes.FOLLOWED_BACKUP:
+            return FollowedBackupView()
         if request.route is routes.FOLLOW:
             events.append("follow")
         return INFO

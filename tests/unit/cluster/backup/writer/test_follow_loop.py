@@ -2,6 +2,7 @@
 
 import asyncio
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,6 +22,8 @@ class BusyFollower:
     def __init__(self, update_s, errors=()):
         self.update_s, self.errors = update_s, iter(errors)
         self.starts_s, self.clean_up_s = [], 0.0
+        self.slow_s = []
+        self.nodes = Mock(**{"cluster_info.awaits_follower": False})
 
     async def update(self, _):
         self.starts_s.append(asyncio.get_running_loop().time())
@@ -36,7 +39,9 @@ class BusyFollower:
     async def run(self, interval_s):
         stop, outcomes = asyncio.Event(), []
         asyncio.get_running_loop().call_later(RUN_S, stop.set)
-        await keep_following(self, lambda: None, interval_s, stop, outcomes.append)
+        await keep_following(
+            self, lambda: self.nodes, interval_s, stop, outcomes.append, self.slow_s.append
+        )
         return outcomes
 
 
@@ -51,6 +56,23 @@ async def test_updates_clean_up_and_other_commands_all_get_time(interval_s, upda
     assert follower.clean_up_s > 0.25 * RUN_S
     assert follower.clean_up_s + update_s * len(starts_s) < 0.9 * RUN_S
     assert starts_s[-1] >= starts_s[0] + RUN_S - 1e-6
+
+
+@virtually
+async def test_long_pause_ends_for_a_node_that_waits():
+    follower = BusyFollower(0.1)
+    follower.has_clean_up_work, loop = False, asyncio.get_running_loop()
+    loop.call_later(100, setattr, follower.nodes.cluster_info, "awaits_follower", True)
+    await follower.run(3600)
+    assert 100 <= follower.starts_s[1] - follower.starts_s[0] <= 105
+
+
+@pytest.mark.parametrize(("update_s", "expected"), [(29, []), (RUN_S, [30, 60, 120, 240, 480])])
+@virtually
+async def test_slow_update_is_reported_while_it_runs(update_s, expected):
+    follower = BusyFollower(update_s)
+    await follower.run(5)
+    assert follower.slow_s[:5] == pytest.approx(expected)
 
 
 @virtually

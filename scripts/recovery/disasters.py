@@ -91,11 +91,11 @@ class _Site:
 
     def roll_back_during_outage(self) -> None:
         witnesses, reported_s = self._roll_back()
-        with self._without_manifest():
-            self._serve()
-        announced = self._host.directory / "node.out"
-        wait_until(lambda: announced.read_text().count('"console"') > 1, _TIMEOUT_S)
-        witnesses.check()
+        with witnesses.watching():
+            with self._without_manifest():
+                self._host.launch_node("--backup", self._target)
+                wait_until(lambda: "follower.warned" in self._errors(), _TIMEOUT_S)
+            self._host.wait_until_announced()
         self._check_ledgers(reported_s)
 
     def corrupt_database(self) -> None:

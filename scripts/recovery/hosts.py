@@ -128,9 +128,15 @@ class ServedHost(Hosts):
         return self._url(self.port_base + self._offset(node) + 2)
 
     def serve(self, *options: str) -> None:
-        """Start the node, and wait until the command prints that it admits clients."""
+        self.launch_node(*options)
+        self.wait_until_announced()
+
+    def launch_node(self, *options: str) -> None:
         settings = f"--port={self.port_base + self._offset('a1')}", f"--config={self._config}"
         self.launch("node", self.command("serve", "--secure", "-o", "json", *settings, *options))
+
+    def wait_until_announced(self) -> None:
+        """Wait until the command prints that it admits clients."""
 
         def has_announced() -> bool:
             self.require_running()

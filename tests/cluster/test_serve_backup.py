@@ -96,8 +96,9 @@ def test_restored_host_continues_its_backup_through_crashes_and_an_outage(host):
 
     (host.root / "recovery.key").unlink()
     (host.root / "backup").rename(host.root / "unmounted")
-    host.start(*BACKUP, *KEY)
+    host.spawn(*BACKUP, *KEY)
     wait_until(lambda: "follower.warned" in host.errors, WITHIN_S)
+    host.stele("backup", "--accept-loss")
     host.stele("put", content=b"during the outage")
     (host.root / "unmounted").rename(host.root / "backup")
     assert host.stop() == 0

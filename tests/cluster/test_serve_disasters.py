@@ -122,9 +122,11 @@ def test_replaced_host_waits_for_its_share_and_then_stops(host):
 
 def test_erasure_is_incomplete_until_the_followed_backup_has_it(host):
     host.start(*BACKUP, "--interval=0.5")
+    # This directory is a copy, whose original would keep every receipt incomplete.
+    host.stele("wiped", "a1")
     (host.root / "backup").rename(host.root / "unmounted")
     erase = "erase", "--key", "early"
-    assert "INCOMPLETE" in host.stele(*erase, "--timeout-s=3", exit_code=1)
+    assert "may still bring the documents back" in host.stele(*erase, "--timeout-s=3", exit_code=1)
     (host.root / "unmounted").rename(host.root / "backup")
     assert "No restore of the followed backup" in " ".join(host.stele(*erase).split())
     assert read_manifest(host.root / "backup").documents == 1

@@ -97,7 +97,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         """Whether all targets are backed up. None without a follower."""
         states = {subject.backed_up for subject in self.subjects}
         if self.documents or self.tenants:
-            return self.is_in_followed_backup and states <= {True}
+            has_erased_all = self.obstacles.isdisjoint(_DRY_RUN_OBSTACLES) and states <= {True}
+            return self.is_in_followed_backup and has_erased_all
         return None if states <= {None} else states == {True}
 
     @property

@@ -269,9 +269,11 @@ class Erasers(Trouble):
         if erasure.targets and earlier is None:
             erasure.targets = dict(zip(erasure.targets, receipt.documents, strict=True))
             self._first_run_ended(erasure, has_waited=not error and timeout_s == max(_TIMEOUTS_S))
-        if receipt.backed_up:
+        # Unlike a subject, a set or a tenant is backed up even if its cutoff has spared documents.
+        if receipt.backed_up and (receipt.subjects or receipt.remaining == 0):
             self.on_backed_up(erasure, erasure.documents)
-        if receipt.is_complete:
+        # The nodes' part is checked here, and the follower's by ``following``, once it has healed.
+        if receipt.obstacles <= {"unsaved"}:
             self._completed(erasure, receipt.remaining)
         elif receipt.orders and receipt.orders[0].is_missing and not erasure.order_id:
             self.receipts.found_nothing(erasure, erasure.documents)

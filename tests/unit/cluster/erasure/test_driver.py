@@ -429,6 +429,11 @@ def test_erasure_needs_a_later_update_of_a_followed_backup(
     assert is_saved or "may still bring the documents back" in " ".join(receipt["pending"])
 
 
+def test_set_with_a_missing_document_is_not_backed_up(fake):
+    follow(fake, 3, 4)
+    assert fake.receipt("--key", "k", "--key", "unknown")["backed_up"] is False
+
+
 def test_long_wait_for_the_backup_is_reported_once(fake):
     follow(fake, 98, 99)
     assert fake.run(IDS[0]).stderr.count("waiting for the followed backup") == 1

@@ -54,10 +54,10 @@ def prepare(
     wishes: Wishes,
     key_file: Path | None,
     ca_key_file: Path | None,
-) -> tuple[NodeSettings, bool]:
+) -> tuple[NodeSettings, ServeOptions]:
     """Like ``foreground.prepare``, but also bring the directory up to date with its backup.
 
-    Returns the node, and whether it has been compared with that backup.
+    Returns the node, and the options with which to run it.
     """
     if not var.has_grown:
         var.require_local_cluster("Back them up with `stele backup TARGET --follow`.")
@@ -81,7 +81,7 @@ def prepare(
             save_writer_id(var, read_writer_id(var) or generate_writer_id())
         except OSError as error:
             print_stderr(f"stele: the backup cannot recognise this host after a rollback: {error}")
-    return host.node, host.is_compared
+    return host.node, options._replace(is_compared=host.is_compared)
 
 
 def _record_consent(var: ClusterDirectory, options: ServeOptions, target: str) -> None:

@@ -52,7 +52,9 @@ initial_placement = {}
 #: List each new key here for one release, because nodes of the previous release reject it. A listed
 #: key that has its default value is commented out, as is a table in which all keys are. Those nodes
 #: can then still read the file during a rolling upgrade or after a rollback.
-_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset({"lifecycle.backup_required"})
+_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
+    {"lifecycle.backup_required", "replication.default_level"}
+)
 #: Example values for the keys that are unset by default.
 _EXAMPLE_VALUE_BY_KEY: Final = {
     "antientropy.scrub_interval_s": 604_800,
@@ -66,13 +68,17 @@ SETTING_DESCRIPTIONS: Final = {
         "Replication factor (N): replicas of each document in each region, each on its own node. "
         "A file has only the initial value. `stele config set` can raise it, but not lower it."
     ),
+    "replication.default_level": (
+        'The level of requests that name none. "safe" rejects a request rather than lose a write '
+        'or return a deleted document. With "one", only read_quorum and write_quorum count.'
+    ),
     "replication.read_quorum": (
-        "Replicas that must respond to a read (R): one, quorum, all (in quotation marks) or a "
-        "number. A request can override it. R + W > N gives read-your-writes on every node."
+        "The fewest replicas that must respond to a read (R): one, quorum, all (in quotation "
+        "marks) or a number. A request can override it."
     ),
     "replication.write_quorum": (
-        "Nodes that must have a write on disk before it is acknowledged (W). Takes the same values "
-        "as read_quorum."
+        "The fewest nodes that must have a write on disk before it is acknowledged (W). Takes the "
+        "same values as read_quorum."
     ),
     "replication.sloppy": (
         "Sloppy quorum: whether hints on fallback nodes count toward W while a replica is down."

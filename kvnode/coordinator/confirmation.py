@@ -88,9 +88,9 @@ class PeerRecordCheck:
         self.target = targets[index]
         node = self.target.node
         self._sent_at_s = context.clock.monotonic_s()
-        context.peers.request(
-            node, Op.FETCH, deadline_s, Fetch(document_id, header), 0, self._on_peer_outcome
-        )
+        is_safe = options.is_safe and not context.peers.predates_safe_level(node)
+        request = Fetch(document_id, header, is_safe)
+        context.peers.request(node, Op.FETCH, deadline_s, request, 0, self._on_peer_outcome)
         #: When to stop waiting for the peer and fall back to a full quorum read
         #: (``kvnode.rpc.timers.DeadlineEntry``).
         self.deadline_s = self._sent_at_s + context.latencies.hedge_delay_s(node)

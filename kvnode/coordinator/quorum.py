@@ -21,6 +21,8 @@ Rules
    replica on probation, or is a document that only fallback nodes and replicas with a caveat have
    returned (``kvnode.coordinator.read``, rules 5, 7 and 8). That ends once all replicas have
    responded.
+6. A safe read returns a document only if a replica with a read lease has responded, or so many
+   replicas that every majority includes one of them. Replicas on probation do not count.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, sections 4.5 and 4.6.
 """
@@ -99,6 +101,8 @@ class ReadTally:
     nodes_on_probation: tuple[NodeId, ...] = ()
     #: The caller sets this once it has waited long enough for a replica without a caveat.
     confirmation_wait_expired = False
+    #: How many replicas a safe read needs (rule 6); 0 once a replica with a lease has responded.
+    covering_count = 0
 
     def __init__(
         self,
@@ -164,6 +168,11 @@ class ReadTally:
         record = self.record
         return self.replica_count == self.caveat_count and bool(record and not record.tombstone)
 
+    def may_miss_delete(self) -> bool:
+        """Whether the result of a safe read is a document that a majority may have deleted."""
+        reliable_count, record = self.replica_count - len(self.nodes_on_probation), self.record
+        return reliable_count < self.covering_count and bool(record and not record.tombstone)
+
     def awaits_confirmation(self) -> bool:
         """Whether the read still waits for a replica to confirm a copy that may be outdated."""
         return self.is_unconfirmed() and not self.confirmation_wait_expired
@@ -177,7 +186,11 @@ class ReadTally:
         counted = self._verdict_by_count()
         if counted is not QuorumState.REACHED or self.replica_count >= self.copies:
             return counted
-        if self.is_older_than_client_has_seen() or self.depends_on_probation():
+        if (
+            self.is_older_than_client_has_seen()
+            or self.depends_on_probation()
+            or self.may_miss_delete()
+        ):
             return QuorumState.PENDING if self.pending_count else QuorumState.LOST
         return QuorumState.PENDING if self.pending_count and self.awaits_confirmation() else counted
 

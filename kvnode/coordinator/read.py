@@ -31,6 +31,7 @@ Rules
    like any other, but its response does not count toward a quorum above 1, or toward "absent". The
    exception is a read to which all replicas have responded, because it can learn nothing more. At
    R=1, the replica counts as behind.
+9. A safe read needs more than rule 7, and fails without it (``kvnode.coordinator.quorum``, rule 6).
 
 Source of rule 4: Attiya, Bar-Noy and Dolev, "Sharing memory robustly in message-passing systems",
 JACM 1995: a reader writes back what it read.
@@ -58,7 +59,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
 from kvnode.rpc.response_types import FetchCaveat, FetchResponse, FetchResult
-from kvnode.store import ReadResult
+from kvnode.store import UNCONFIRMED_READ, ReadResult
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
@@ -71,7 +72,11 @@ _size_of: Final = attrgetter("size")
 
 
 class Read:
-    """One read in flight. The caller starts it, and awaits ``result``."""
+    """One read in flight. The caller starts it, and awaits ``result``.
+
+    Args:
+        covering_count: How many replicas must respond unless one has a read lease (rule 9).
+    """
 
     # Few reads change these, and every assignment in the constructor would slow down all reads.
     #: The returned records that differ from the first.
@@ -86,12 +91,14 @@ class Read:
         required: int,
         seen: VersionSeenByClient | None,
         deadline_s: float,
+        covering_count: int = 0,
     ) -> None:
         self._context = context
         self._document_id = document_id
         self._targets = targets
         # The tally keeps the replication factor, which may rise during a read.
         self._tally = ReadTally(required, context.copies, len(targets), seen)
+        self._tally.covering_count = covering_count
         self._deadline_s = deadline_s
         self._span = CURRENT_SPAN.get()
         #: The first record that any replica returned. Later requests carry its header, so that a
@@ -314,7 +321,9 @@ class Read:
             self._stop_timer()
         context = self._context
         if target.node == context.node:
-            caveat = context.replica.states.read_caveat_for_document(self._document_id)
+            states, is_safe = context.replica.states, self._tally.covering_count > 0
+            caveat_for = states.safe_read_caveat if is_safe else states.read_caveat_for_document
+            caveat = caveat_for(self._document_id)
             outcome = FetchResponse(
                 *context.replica.fetch(self._document_id, None), caveat or UNSET
             )
@@ -325,13 +334,16 @@ class Read:
             # A timeout is noticed late, and these delays would add up from replica to replica.
             context.loop.call_soon(self._on_fetch_response, target, 0.0, _NOT_SENT)
             return
+        is_safe = self._tally.covering_count > 0 and not context.peers.predates_safe_level(
+            target.node
+        )
         request_with_tracing(
             self._span,
             context.peers,
             target.node,
             Op.FETCH,
             self._deadline_s,
-            Fetch(self._document_id, self._first_record_header),
+            Fetch(self._document_id, self._first_record_header, is_safe),
             0,
             partial(self._on_fetch_response, target, now_s),
         )
@@ -350,8 +362,14 @@ class Read:
         if memory is not None:
             self._record_memory = (memory,)
         self._add_response(target, *(held or (None, None)))
-        if caveat:
-            self._tally.add_caveat(target.node, is_on_probation=caveat == FetchCaveat.ON_PROBATION)
+        self._count_caveat(target.node, caveat)
+
+    def _count_caveat(self, node: NodeId, caveat: FetchCaveat | None) -> None:
+        """Record how far the read may rely on the response that a replica has just sent."""
+        if caveat is None or caveat is FetchCaveat.LAST_NODE:
+            self._tally.covering_count = 0
+        if caveat is not None and caveat is not FetchCaveat.NO_LEASE:
+            self._tally.add_caveat(node, is_on_probation=caveat is FetchCaveat.ON_PROBATION)
 
     def _on_fetch_response(
         self, target: ReplicaTarget, sent_s: float, outcome: FetchResponse | RpcFailure
@@ -375,8 +393,8 @@ class Read:
             self._add_encoded_record(target, encoded)
         else:
             self._tally.fail()
-        if caveat and self._tally.replica_count > earlier_responses:
-            self._tally.add_caveat(target.node, is_on_probation=caveat == FetchCaveat.ON_PROBATION)
+        if self._tally.replica_count > earlier_responses:
+            self._count_caveat(target.node, caveat or None)
         self._query_repair_or_finish()
 
     def _add_encoded_record(self, target: ReplicaTarget, encoded: bytes) -> None:
@@ -448,6 +466,9 @@ class Read:
             required = tally.copies
             replicas = format_count(responses, "replica")
             detail = f"{replicas} responded, but none is as new as the session"
+        elif tally.may_miss_delete():
+            required = tally.covering_count
+            detail = UNCONFIRMED_READ
         elif tally.verdict is QuorumState.REACHED:
             detail = "this node was paused, and has not reconnected to the other replicas: retry"
         elif tally.found_count:

@@ -34,6 +34,7 @@
     kept_secrets.py    keeps a taken secret in memory for a few seconds, for the repeat of its take
     orphan_traces.py   the takes that a key's next document has missed, to recognise their repeats
     probation.py       the partitions in which this replica does not count toward a majority
+    read_leases.py     lets one replica serve safe reads: grants and revokes the others' leases
     pauses.py          detects process pauses, during which it may have missed writes
     old_databases.py   recovers data from a database that was wrongly replaced as corrupt
     handlers.py        the handlers of MERGE, FETCH, WRITE_DELAY and INSPECT

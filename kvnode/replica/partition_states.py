@@ -32,12 +32,17 @@ owner that has compared the partition with this node.
     without lease  at a start, or when it expires   ``kvnode.services.membership.lease_manager``
     fenced         on an old disk, or a new owner   ``kvnode.services.repair.ledger``
 
+To answer a *safe* read alone, a replica also needs a read lease (``kvnode.replica.read_leases``).
+
 Every right is computed from these facts when it is needed, so no change has to withdraw a right.
 Fences and probations are stored on disk. A node that does not own a partition may do nothing.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
+
+import msgspec
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import NotPartitionOwner, ReplicaFenced, StoreError
@@ -54,7 +59,19 @@ from kvnode.storage.keys import (
     purge_state_key,
     scan_prefix,
 )
-from kvnode.topology.ids import partition_of
+from kvnode.topology.ids import NodeId, partition_of
+
+
+class ReadLease(msgspec.Struct, eq=False):
+    """This node's read lease for the partitions of one replica set. By default it is never held."""
+
+    #: The other replicas in order of preference, and how many of them must grant the lease.
+    peers: tuple[NodeId, ...] = ()
+    needed_count: int = 0
+    until_s: float = -inf
+    renew_at_s: float = inf
+    #: Until when no delete can succeed without this node, because too many of the peers are dead.
+    sole_until_s: float = -inf
 
 
 class PartitionStates:
@@ -100,8 +117,13 @@ class PartitionStates:
         self.behind: frozenset[int] = frozenset()
         #: Called when this replica has rejected a delete. It makes the replica count as behind.
         self.on_missed_delete: Callable[[], None] = lambda: None
+        #: Each partition's read lease, and its renewal (``kvnode.services.repair.lease_holder``).
+        self.read_leases = [ReadLease()] * partitions
+        self.renew_read_lease: Callable[[ReadLease, float], None] = lambda *_: None
         #: The calls of ``step_aside`` that still wait for their commit.
         self.aside_count = 0
+        #: Those among them on which a coordinator relies.
+        self._requested_aside_count = 0
         #: The regions that may have many writes which this region lacks.
         self.regions_ahead: Sequence[str] = ()
         #: Whether this node waits for those writes before it becomes ready.
@@ -164,6 +186,18 @@ class PartitionStates:
             return self.read_caveat(partition) is None and not self.regions_ahead
         return not self.regions_ahead
 
+    def has_read_lease(self, partition: int) -> bool:
+        """Return whether this replica has a partition's read lease, and renew that if it is due."""
+        lease, now_s = self.read_leases[partition], self._now_s()
+        if now_s >= lease.renew_at_s:
+            self.renew_read_lease(lease, now_s)
+        return now_s < lease.until_s
+
+    def is_in_every_majority(self, partition: int) -> bool:
+        """Return whether this replica is current because no delete can succeed without it."""
+        is_sole = self._now_s() < self.read_leases[partition].sole_until_s
+        return is_sole and not self._requested_aside_count
+
     def may_vote(self, partition: int) -> bool:
         """Return whether this replica counts toward the majority of a take or a key's election."""
         return (
@@ -201,6 +235,16 @@ class PartitionStates:
             return self.read_caveat(partition_of(document_id, self._partitions))
         return None
 
+    def safe_read_caveat(self, document_id: bytes) -> FetchCaveat | None:
+        """Return the caveat of this replica's response to a safe read."""
+        partition = partition_of(document_id, self._partitions)
+        caveat = self.read_caveat(partition)
+        if self.has_read_lease(partition) or caveat is FetchCaveat.ON_PROBATION:
+            return caveat
+        if self.is_in_every_majority(partition):
+            return FetchCaveat.LAST_NODE
+        return caveat or FetchCaveat.NO_LEASE
+
     def regions_to_consult(self) -> Sequence[str]:
         """Return the regions that must confirm a request, even if a pause has only just ended."""
         if self._now_s() >= self.pauses.awake_until_s:
@@ -209,13 +253,15 @@ class PartitionStates:
 
     # Changes of state.
 
-    def step_aside(self) -> None:
+    def step_aside(self, *, is_requested: bool = True) -> None:
         """Answer no read alone until all changes so far are durable, and so visible to reads."""
         self.aside_count += 1
-        self._engine.call_when_durable(self._step_back_in)
+        self._requested_aside_count += is_requested
+        self._engine.call_when_durable(partial(self._step_back_in, is_requested))
 
-    def _step_back_in(self) -> None:
+    def _step_back_in(self, was_requested: bool) -> None:
         self.aside_count -= 1
+        self._requested_aside_count -= was_requested
 
     def set_fenced(self, partition: int, fenced: bool) -> None:
         """Take a partition out of service, or return it to service, in the current batch."""

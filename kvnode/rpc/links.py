@@ -46,6 +46,9 @@ from kvnode.tracing import CURRENT_SPAN
 
 DIAL_BACKOFF_MIN_S: Final = 0.05
 DIAL_BACKOFF_MAX_S: Final = 2.0
+#: The longest backoff for a port that is being watched. Several dials fit into the time for which a
+#: refusal counts (``kvnode.services.repair.lease_holder``, rule 4).
+_WATCHED_PORT_BACKOFF_S: Final = 0.2
 #: How long a node waits to be dialled before it asks the peer to dial (rule 2).
 WAIT_FOR_PEER_TO_DIAL_S: Final = 2.0
 #: The maximum delay between two requests that ask a peer to dial this node.
@@ -103,6 +106,8 @@ class Dialer:
         self._peers_in_backoff: dict[NodeId, None] = {}
         #: Whether dialling is enabled, which it is from start-up until shutdown.
         self.is_enabled = False
+        #: Returns whether this node relies on a peer's port continuing to refuse connections.
+        self.is_watching_port: Callable[[NodeId], bool] = lambda _: False
 
     def is_dialer_for(self, node: NodeId) -> bool:
         """Return whether this process is responsible for dialling ``node``.
@@ -187,6 +192,8 @@ class Dialer:
             pause_s = min(DIAL_BACK_REQUEST_INTERVAL_MAX_S, pause_s * 2)
 
     async def _back_off(self, node: NodeId, pause_s: float) -> None:
+        if self.is_watching_port(node):
+            pause_s = min(pause_s, _WATCHED_PORT_BACKOFF_S)
         self._peers_in_backoff[node] = None
         try:
             await asyncio.sleep(pause_s)

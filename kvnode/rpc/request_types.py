@@ -52,6 +52,12 @@ def _split_quorum(field: QuorumField) -> tuple[int, QuorumLevel]:
     return (field, "") if isinstance(field, int) else field
 
 
+def omitting_unsafe(request: Fetch | ReadRequest | DeleteRequest) -> Sequence[Any]:
+    """Return a request's fields. ``is_safe`` is sent only if it is set, as release 0.9 lacks it."""
+    fields = msgspec.structs.astuple(request)
+    return fields if request.is_safe else fields[:-1]
+
+
 class Traced(FieldStruct):
     """TRACED. On the wire, the fields of the wrapped request follow its operation."""
 
@@ -80,6 +86,21 @@ class Fetch(FieldStruct, gc=False):
 
     document_id: RawDocumentId
     known_header: bytes | None
+    is_safe: bool = False
+
+
+class LeaseRequest(FieldStruct):
+    """READ_LEASE."""
+
+    epoch: int
+    #: The term since which the sender has been repaired against the receiver; empty if none.
+    term: bytes
+
+
+class RevokeLeases(FieldStruct):
+    """REVOKE_LEASES."""
+
+    holders: tuple[NodeId, ...]
 
 
 class FetchLive(FieldStruct):
@@ -208,15 +229,16 @@ class DeleteRequest(RecordRequest):
     quorum: QuorumField
     sloppy: bool
     each_region: bool
+    is_safe: bool = False
 
     @classmethod
     def of(cls, document_id: bytes, record: bytes, options: WriteOptions) -> Self:
         quorum, each_region = quorum_field(options), options.quorum_in_each_region
-        return cls(document_id, record, quorum, options.sloppy, each_region)
+        return cls(document_id, record, quorum, options.sloppy, each_region, options.is_safe)
 
     @property
     def options(self) -> WriteOptions:
-        return _write_options(self)
+        return msgspec.structs.replace(_write_options(self), is_safe=self.is_safe)
 
 
 def _write_options(request: CreateRequest | DeleteRequest) -> WriteOptions:
@@ -256,15 +278,19 @@ class ReadRequest(ReadHere):
     """READ."""
 
     each_region: bool
+    is_safe: bool = False
 
     @classmethod
     def of(cls, document_id: bytes, options: ReadOptions) -> Self:
         quorum, seen = quorum_field(options), SeenVersion.of(options.version_seen_by_client)
-        return cls(document_id, quorum, options.sloppy, seen, options.quorum_in_each_region)
+        each_region = options.quorum_in_each_region
+        return cls(document_id, quorum, options.sloppy, seen, each_region, options.is_safe)
 
     @property
     def options(self) -> ReadOptions:
-        return msgspec.structs.replace(super().options, quorum_in_each_region=self.each_region)
+        return msgspec.structs.replace(
+            super().options, quorum_in_each_region=self.each_region, is_safe=self.is_safe
+        )
 
 
 # Membership.

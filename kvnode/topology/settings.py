@@ -59,6 +59,8 @@ class ReplicationSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[replication]``: the replication factor, default quorums and partition count."""
 
     copies: Annotated[int, Meta(ge=1, le=COPIES_MAX)] = 3
+    #: Whether requests that name no level get the rules of ``docservice.consistency``.
+    default_level: Literal["safe", "one"] = "safe"
     read_quorum: Quorum = "one"
     write_quorum: Quorum = "one"
     #: Whether hints on fallback nodes count towards the write quorum (a sloppy quorum).

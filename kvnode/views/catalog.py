@@ -806,7 +806,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=(
                 "/admin/conflicts on the node's operations port lists them; clients must use a new "
-                "key for each content, or create with consistency=each_quorum"
+                "key for each content, or store it with a put that names no level"
             ),
             cause="Two regions, or two nodes at W=1, accepted different creates for one key.",
         ),
@@ -1417,7 +1417,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.WARNING,
             symptom=lambda v: (
                 "has no quorum that the other regions can reach, so in "
-                f"{format_values(v['others'])}, takes and create-only puts fail; a secret can "
+                f"{format_values(v['others'])}, takes and puts fail; a secret can "
                 "still be taken if the region that created it can be reached"
             ),
             advice=lambda v: (

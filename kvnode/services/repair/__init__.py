@@ -6,6 +6,7 @@
     tree_reader.py   reads the local Merkle trees and records, for both sides of a session
     ledger.py        tracks completed and requested repairs, and rebuilds fenced partitions
     catchup.py       repairs this node after a start, a pause or a network partition
+    lease_holder.py  obtains the leases with which this node serves safe reads alone
     probation.py     lets a rebuilt replica count toward majorities again
     vote_copier.py   restores the votes of such a replica from its peers
     scrub.py         verifies every record's checksum, and replaces corrupt records

@@ -1,6 +1,8 @@
 """``CatchUp`` repairs a replica that may have missed writes, and tracks where it is still behind.
 
-Reads of a partition that is *behind* are confirmed with a peer (``kvnode.coordinator.read``).
+Reads of a partition that is *behind* are confirmed with a peer (``kvnode.coordinator.read``). These
+rules notice most missed writes, and are all that protects a read at level ``one``, or any read from
+a delete at that level. A safe read also needs a lease (``kvnode.services.repair.lease_holder``).
 
 Rules
 -----
@@ -32,6 +34,7 @@ from typing import Final
 
 from kvnode.replica.pauses import RECONNECT_WINDOW_S
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.repair.lease_holder import LeaseHolder
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId, PartitionId
@@ -62,6 +65,7 @@ class CatchUp(ServiceBase):
     ) -> None:
         super().__init__(context)
         self._ledger = ledger
+        self.lease_holder = LeaseHolder(context, ledger)
         self._unreachable_peers = unreachable_peers
         #: Whether writes may be passing this replica by right now (rules 5 and 6).
         self._is_missing_writes = False
@@ -81,6 +85,7 @@ class CatchUp(ServiceBase):
         self._rejoin()
 
     def _on_missed_delete(self) -> None:
+        self.lease_holder.forget_terms()
         if not self._is_missing_writes:
             self._is_missing_writes = True
             self._update_behind()
@@ -144,9 +149,10 @@ class CatchUp(ServiceBase):
         self._pauses.check_for_pause()
         self._check_for_missed_writes()
         if self._disk.running_commit_s() >= _LONG_COMMIT_S and not self._states.aside_count:
-            self._states.step_aside()
+            self._states.step_aside(is_requested=False)
         for peer in filter(self._transport.connected, self._awaited):
             self._request_missing_repairs(peer)
+        self.lease_holder.check()
         was_behind = bool(self._states.behind)
         self._update_behind()
         if was_behind and not self._states.behind:

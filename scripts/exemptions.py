@@ -237,17 +237,32 @@ EXEMPTIONS: Final = {
 }
 
 
+#: The exemptions that only a request which names a level can need.
+NAMED_LEVEL_EXEMPTIONS: Final = frozenset(
+    {
+        "weak_loser",
+        "weak_write",
+        "unseen_delete",
+        "overdue_tombstone",
+        "stalled_link",
+        "congested_link",
+    }
+)
+
+
 class Exemptions:
     """Grants the exemptions of one run, and counts the documents that needed each."""
 
     def __init__(self) -> None:
         self._documents: dict[str, set[Hashable]] = {name: set() for name in EXEMPTIONS}
+        #: The exemptions that this run never grants.
+        self.denied: frozenset[str] = frozenset()
 
     def __call__(self, document: Hashable, **applies: object) -> bool:
         """Return whether one of the named exemptions applies, and count the first that does."""
         for name, is_met in applies.items():
             documents = self._documents[name]
-            if is_met:
+            if is_met and name not in self.denied:
                 documents.add(document)
                 return True
         return False

@@ -32,7 +32,7 @@ from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandE
 from docservice.client import Options, Retrying
 from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
-from docservice.client.wire import Answer, Operation, single_request
+from docservice.client.wire import Answer, Operation, single_request, with_unique_keys
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.views import routes
 from kvnode.views.credentials import COMMAND_TOKEN_NAME
@@ -64,8 +64,7 @@ def client_options(retry_for_s: float) -> Options:
     retrying = Retrying(try_timeout_s=_ATTEMPT_TIMEOUT_S, budget_max=math.inf)
     # The command reports failures itself.
     logging.getLogger("stele.client").addHandler(logging.NullHandler())
-    # Commands generate most of their keys, and report how many replicas a level has required.
-    return {"deadline_s": retry_for_s, "retrying": retrying, "session": False, "elect_keys": False}
+    return {"deadline_s": retry_for_s, "retrying": retrying, "session": False}
 
 
 def find_usable_nodes(
@@ -102,8 +101,8 @@ class DocumentInvocation(Invocation):
             typer.Option(
                 "-c",
                 "--consistency",
-                help="How many replicas must respond: one, two, quorum or all (default: as "
-                "configured in the cluster). A take always needs a majority.",
+                help="How many replicas must respond: one, two, quorum or all (default: the "
+                "cluster's replication.default_level). A take always needs a majority.",
             ),
         ] = None,
         tenant: TenantOption = "",
@@ -134,7 +133,8 @@ class DocumentInvocation(Invocation):
         with closing(self.open_client()) as client:
 
             def send(operation: Operation) -> tuple[str, Answer]:
-                response = client.send(single_request(operation, self.consistency))
+                request = single_request(operation, self.consistency)
+                response = client.send(with_unique_keys(request, [operation]))
                 return nodes[response.server], response
 
             yield send

@@ -1,6 +1,5 @@
 """``stele put``: creates one document from a file or from standard input."""
 
-import secrets
 import shlex
 import sys
 from contextlib import closing, suppress
@@ -33,7 +32,6 @@ from kvnode.errors import ConfigError
 from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX, size_limit_remedy
 from kvnode.views import routes
 
-_RANDOM_KEY_BYTES: Final = 16
 #: How much of the input is read to check whether it is blank.
 _BLANK_INPUT_CHECK_BYTES: Final = 64 * 1024
 #: A file name in an error message is truncated to this length.
@@ -135,7 +133,6 @@ def put(
         raise UsageError(f"{'--reuse' if reuse else '--create-only'} needs a key. Add --key KEY.")
     if key == "":
         raise UsageError("--key is empty. Pass a key, or omit --key to get a random one.")
-    key = key or secrets.token_hex(_RANDOM_KEY_BYTES)
     if binary and encoding:
         raise UsageError(
             "--encoding cannot be combined with --binary, which stores the bytes unchanged. Omit "
@@ -151,13 +148,16 @@ def put(
         subjects=[decode_as_utf_8(subject, "--subject") for subject in subjects or ()],
         home=None if home is None else decode_as_utf_8(home, "--home"),
     )
+    with explain_client_errors():
+        operation = putting(document, create_only) if is_put else creating(document, InvalidHeader)
+    # Without --key, the client has generated one.
+    key = key or operation["idempotency_key"]
     quoted_key = _shell_quote_key(key)
     with explain_client_errors(
         f"`stele get --key {quoted_key}` shows the key's document"
         if is_put
         else f"retrying with --key {quoted_key} cannot create a duplicate"
     ):
-        operation = putting(document, create_only) if is_put else creating(document, InvalidHeader)
         [(node, response)] = call.send_operations([operation])
     created: dict[str, Any] = msgspec.json.decode(response.body)
     replayed = response.headers.get("idempotency-replayed") == "true"

@@ -41,9 +41,8 @@ export function withSteleTokens(adapter, stele, options = {}) {
       };
       const startedAt = Date.now();
       try {
-        // Unlike a put, a create is retried after a node has failed in the middle of it. A take
-        // must find the token even if the node that has acknowledged it fails.
-        await stele.create(content, { ...fields, consistency: "quorum", sloppy: false });
+        // Unlike a put, a create is retried after a node has failed in the middle of it.
+        await stele.create(content, fields);
       } catch (error) {
         if (!USED_KEY_CODES.includes(error?.code)) throw error;
         // The address gets the same code again, as test accounts do. Stele never overwrites one.

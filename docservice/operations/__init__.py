@@ -5,7 +5,6 @@
     secrets.py         documents that only a ticket opens, once
     tickets.py         their tickets, handles and encryption
     keys.py            the rules for write-once keys, for /objects and Redis
-    elections.py       creates that prefer an election, and their fallback
     late_creates.py    keeps an abandoned create from following its subject's erasure
     tenant_check.py    keeps a delete or a take by id away from another tenant's document
     subjects.py        the people whose data a document holds

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from docservice.client import Client, Deleted, How, NotFound, SteleError
+from docservice.client import Client, Deleted, NotFound, SteleError
 
 _LEDGER: Final = Path("ledger.json")
 _BACKUP_TIMEOUT_S: Final = 120.0
@@ -75,7 +75,7 @@ def main(stage: str, *urls: str) -> None:
     if stage == "load":
         with Client(urls, **access) as store:
             _run_load(store)
-    with Client(urls, how=How("quorum"), deadline_s=60, **access) as store:
+    with Client(urls, deadline_s=60, **access) as store:
         _run_stage(store, stage, has_backup=is_secure and stage != "without backup")
 
 

@@ -33,7 +33,7 @@ export async function runBulk(shared, session, call, checked, isOnlyBatch) {
     const sent = pending.map((index) => operations[index]);
     let response;
     try {
-      response = await new Dispatch(shared, call, bulkRequest(sent, call)).run();
+      response = await new Dispatch(shared, call, bulkRequest(sent)).run();
     } catch (error) {
       if (!(error instanceof SteleError)) throw error;
       if (error.code === "body-too-large" && isFirst && sent.length > 1) {

@@ -13,12 +13,11 @@ export const SECRETS_PATH = "/secrets";
 export const TAKE_SECRET_PATH = "/secrets/take";
 export const WITHDRAW_PATH = "/secrets/withdraw";
 export const PRINTABLE_ASCII = /^[ -~]+$/;
-// Racing creates of a key that the caller chose then have one winner, if a majority is reachable.
-export const PREFER_ELECTION = { Prefer: "election" };
 // A server rejects a delete with "generation-required" if it needs the number.
 export const UNKNOWN_GENERATION = "unknown";
 // By this header, a server recognises a put, a take or a withdrawal that arrives twice.
 export const NONCE_HEADER = "Request-Nonce";
+const BULK_PATH = "/documents/_bulk";
 // Below nginx's default limit of 1 MiB. A larger operation is sent alone.
 const BULK_BYTES_MAX = 1_000_000;
 
@@ -48,13 +47,32 @@ export function putHeaders({ ttlSeconds, mediaType, home, subjects, createOnly }
 }
 
 /**
+ * Return the header that spares creates an election, if this client has generated all their keys.
  * @param {Operation[]} operations
- * @param {Call} call
  * @returns {Record<string, string>}
  */
-export function electionHeaders(operations, { consistency }) {
-  const prefers = consistency == null && operations.some((operation) => operation[hasChosenKey]);
-  return prefers ? { ...PREFER_ELECTION } : {};
+export function uniqueKeyHeaders(operations) {
+  const creates = operations.filter(({ op }) => op === "create");
+  const isUnique = creates.length > 0 && !creates.some((operation) => operation[hasChosenKey]);
+  return isUnique ? { Prefer: "unique-key" } : {};
+}
+
+/**
+ * Whether a request writes a key that the caller has chosen.
+ * @param {Request} request
+ */
+export function setsChosenKey({ method, operation, operations = [] }) {
+  return method === "PUT" || [operation, ...operations].some((each) => each?.[hasChosenKey]);
+}
+
+/**
+ * Return a request with only the creates of another, which their keys make safe to repeat.
+ * @param {Request} request
+ * @returns {Request}
+ */
+export function onlyCreates(request) {
+  if (request.path !== BULK_PATH) return request;
+  return bulkRequest((request.operations ?? []).filter(({ op }) => op === "create"));
 }
 
 /**
@@ -67,8 +85,7 @@ export function electionHeaders(operations, { consistency }) {
  */
 export function kindOf({ method, path, headers }, { consistency }) {
   const isPut = method === "PUT" && !headers?.["If-None-Match"];
-  const isCreate =
-    method === "POST" && ["/documents", "/documents/_bulk", SECRETS_PATH].includes(path);
+  const isCreate = method === "POST" && ["/documents", BULK_PATH, SECRETS_PATH].includes(path);
   return (isPut || isCreate) && consistency !== "each_quorum" ? "stores" : "others";
 }
 
@@ -93,20 +110,18 @@ export function requestFor(operation) {
 
 /**
  * @param {Operation[]} operations
- * @param {Call} call
  * @returns {Request}
  */
-export function bulkRequest(operations, call) {
+export function bulkRequest(operations) {
   /** @type {(value: Json) => boolean} */
   const accepts = (value) =>
     Array.isArray(value?.results) &&
     value.results.length === operations.length &&
     value.results.every((/** @type {Json} */ result) => Number.isInteger(result?.status));
-  const headers = electionHeaders(operations, call);
+  const headers = uniqueKeyHeaders(operations);
   if (operations.some(({ op }) => op === "delete"))
     headers["Stele-Generation"] = UNKNOWN_GENERATION;
-  const path = "/documents/_bulk";
-  return { method: "POST", path, body: { operations }, headers, operations, accepts };
+  return { method: "POST", path: BULK_PATH, body: { operations }, headers, operations, accepts };
 }
 
 /** @param {(Operation | SteleError)[]} operations */

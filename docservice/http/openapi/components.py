@@ -79,6 +79,11 @@ RESPONSE_HEADERS: Final[Mapping[str, JsonObject]] = {
         "requests, to any node, to read your own writes.",
         "XgF7KbHVyMYzqSgZfU8nVKX2",
     ),
+    "Stele-Single-Copy": _response_header(
+        "A new document has only one copy, because no other node could store it. If it has a key, "
+        "repeat the create on another node.",
+        "true",
+    ),
     "Stele-Acks": _response_header(
         "For example, `2/1; n=3; hints=0` means that 2 nodes acknowledged the write, and 1 was "
         "required. The replication factor is 3. None of the 2 was a fallback node that stored a "
@@ -95,7 +100,8 @@ _QUORUM_SCHEMA: Final = {
 PARAMETERS: Final[Mapping[str, JsonObject]] = {
     "consistency": _query_parameter(
         "consistency",
-        "The consistency level of reads and writes. Can't be combined with r or w.",
+        "The consistency level of reads and writes, instead of the cluster's default. Can't be "
+        "combined with r or w.",
         {"type": "string", "enum": list(get_args(Consistency))},
     ),
     "r": _query_parameter("r", "Replicas that must respond to a read.", _QUORUM_SCHEMA),
@@ -181,13 +187,13 @@ ERASE_PARAMETER: Final = _query_parameter(
     "already deleted.",
     {"type": "boolean"},
 )
-PREFER_ELECTION_DESCRIPTION: Final = (
-    "With `election`, a create with a key needs a majority of the replicas, so that racing creates "
-    "have one winner. If no majority is reachable, the request's own level applies."
+UNIQUE_KEY_DESCRIPTION: Final = (
+    "`unique-key` states that no other caller uses the request's keys, so its creates need no "
+    "election and no majority. Racing creates of such a key can both succeed."
 )
 PREFER_PARAMETER: Final = header_parameter(
     "Prefer",
-    f"return=representation includes the content in the response. {PREFER_ELECTION_DESCRIPTION}",
+    f"return=representation includes the content in the response. {UNIQUE_KEY_DESCRIPTION}",
 )
 DIGEST_PARAMETERS: Final = [
     header_parameter(

@@ -81,7 +81,10 @@ CREATE: Final = Description(
     {
         "201": Success(
             "Created. A repeated key gets the original response again.",
-            ("Location", "ETag", "Idempotency-Replayed", *_DOCUMENT_RESPONSE_HEADERS),
+            (
+                *("Location", "ETag", "Idempotency-Replayed", "Stele-Single-Copy"),
+                *_DOCUMENT_RESPONSE_HEADERS,
+            ),
             CreatedDocument,
         )
     },
@@ -164,9 +167,15 @@ BULK: Final = Description(
         *components.DIGEST_PARAMETERS,
         components.GENERATION_PARAMETER,
         components.TTL_PARAMETER,
-        header_parameter("Prefer", components.PREFER_ELECTION_DESCRIPTION),
+        header_parameter("Prefer", components.UNIQUE_KEY_DESCRIPTION),
     ],
-    {"200": Success("One result per operation.", _COMMON_RESPONSE_HEADERS, BulkResponse)},
+    {
+        "200": Success(
+            "One result per operation.",
+            (*_COMMON_RESPONSE_HEADERS, "Stele-Single-Copy"),
+            BulkResponse,
+        )
+    },
     [*_BODY_ERROR_CODES, "short-of-memory"],
     body=BulkRequest,
     details="Operations run concurrently and succeed or fail independently; results are in "
@@ -330,8 +339,8 @@ PUT_OBJECT: Final = Description(
         *("object-conflict", "upgrade-not-finalized"),
         *("write-timeout", "disk-low", "short-of-memory", "digest-mismatch"),
     ],
-    details="Content-Type is stored as the media type. Unless the query sets a "
-    "consistency, a majority of replicas must acknowledge. Behind a proxy that rewrites paths, "
+    details="Content-Type is stored as the media type. By default, a majority of the "
+    "replicas in every region must acknowledge. Behind a proxy that rewrites paths, "
     "use /objects?key=KEY instead, as with every method of this route.",
     body=bytes,
     target=_KEY_IN_PATH,

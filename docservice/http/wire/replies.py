@@ -65,6 +65,8 @@ _RETRY_AFTER_HEADER_BY_STATUS: Final = {429: "Retry-After: 1\r\n", 503: "Retry-A
 #: values, so that the clients don't all retry at once.
 _OVERLOAD_CODES: Final = frozenset({"too-many-connections", "short-of-memory", "overloaded"})
 _RETRY_AFTER_MAX_S: Final = 4
+#: Tells a client to repeat its creates on another node, which may not be cut off.
+SINGLE_COPY_HEADER_LINE: Final = b"Stele-Single-Copy: true\r\n"
 #: How many Stele-Acks lines are cached. There are only a few different ones.
 _ACKS_HEADER_CACHE_SIZE: Final = 256
 

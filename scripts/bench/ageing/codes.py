@@ -50,7 +50,6 @@ _BURST_CODES: Final = 300
 _IDLE_WAITS: Final = 5
 _QUIET_S: Final = 3.0
 _CONFIG: Final = f"[replication]\npartitions = {PARTITIONS}\n{REUSE_CONFIG}{LIFECYCLE_CONFIG}"
-_ELECTION: Final = "Prefer: election"
 #: Yields the requests of the code with a number. Each may depend on the previous one's response.
 _Life = Callable[[int], Iterator[Request]]
 
@@ -67,7 +66,7 @@ def _create(key: str, user: str, ttl_s: int) -> list[Request]:
     """Store a code under a fresh key, with the headers that the clients send."""
     body = {"content": f"12345678 {user}", "ttl_seconds": ttl_s, "subjects": [user]}
     body["attributes"] = {"home": "a"}
-    return [Request(http("POST", "/documents", body, key=key, headers=[_ELECTION]), succeeds)]
+    return [Request(http("POST", "/documents", body, key=key), succeeds)]
 
 
 def _withdraw_and_put(key: str, user: str, ttl_s: int) -> list[Request]:

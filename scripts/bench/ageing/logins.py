@@ -24,7 +24,7 @@ from cluster.sizing import (
     node_usage,
     request_cost,
 )
-from docservice.client import Client, How
+from docservice.client import Client
 from kvnode.topology.settings import LifecycleSettings, ReplicationSettings
 from scripts.bench.ageing.cluster import (
     HOUR_MS,
@@ -65,7 +65,6 @@ sweep_interval_s = 2
 clock_skew_max_s = 1
 """
 _UNERASED_AGE: Final = re.compile(rb"(?m)^stele_erasure_pending_seconds\S* (\S+)")
-_QUORUM: Final = How("quorum", sloppy=False)
 
 
 class Used(NamedTuple):
@@ -222,10 +221,10 @@ def log_in(store: Client, number: int, *, with_secret: bool = False) -> None:
     if is_used(number):
         take()
         subjects = [user, f"sessions/{user}"]
-        store.create(user, key=session, ttl_seconds=TTL_S, subjects=subjects, how=_QUORUM)
-        store.get(key=session, how=_QUORUM)
+        store.create(user, key=session, ttl_seconds=TTL_S, subjects=subjects)
+        store.get(key=session)
         if number % 2:
-            store.delete(key=session, if_match="*", erase=True, how=_QUORUM)
+            store.delete(key=session, if_match="*", erase=True)
 
 
 async def wait_for_record_count(clusters: Sequence[LocalCluster], count: int) -> None:

@@ -90,6 +90,8 @@ def test_bulk_delete_sends_its_generation_without_a_retry_budget(reusing, client
 
 def test_checksum_matches_any_generation_and_a_number_matches_one(reusing, client, name):
     checksum = put(reusing, name).json["checksum"]
+    assert failure(client.delete({"key": name}, generation=0))[0] == "precondition-failed"
+    assert client.get({"key": name})["checksum"] == checksum
     assert client.delete({"key": name}, generation=0) is None
     put(reusing, name)
     assert client.get({"key": name})["generation"] == 1
@@ -133,15 +135,15 @@ def test_delete_of_a_generation_spares_a_later_document_with_the_same_number(
         assert status(api, name) == 404
 
 
-@each_delete
+@pytest.mark.parametrize("how", DELETES)
 @pytest.mark.parametrize("reuse_deleted_keys", [False, True])
-def test_plain_delete_removes_a_document_that_its_session_has_not_seen(
-    driver, name, delete, reuse_deleted_keys
+def test_only_a_delete_by_key_removes_a_document_that_its_session_has_not_seen(
+    driver, name, how, reuse_deleted_keys
 ):
     """The client sends the number from a 428 with its old session token."""
     with lock_with_a_second_holder(driver, name, reuse_deleted_keys) as (api, first):
-        assert delete(driver, name, first) is None
-        assert status(api, name) == 404
+        assert DELETES[how](driver, name, first) is None
+        assert status(api, name) == (200 if how in ("by id", "in bulk") else 404)
 
 
 def test_creation_time_needs_a_generation_and_must_be_a_time(reusing, client, name):

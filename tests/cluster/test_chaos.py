@@ -60,7 +60,7 @@ import sys
 if "kvnode" in sys.orig_argv:
     from kvnode.replica.partition_states import PartitionStates
     assert PartitionStates.step_aside
-    PartitionStates.step_aside = lambda self: None
+    PartitionStates.step_aside = lambda self, **_: None
 """
 
 

@@ -87,7 +87,7 @@ def test_logins_in_region_a_survive_the_loss_and_return_of_region_b(make_cluster
             assert not is_accepted(replayer, links_of_b[0])
             for command in ("status", "doctor"):
                 advice = " ".join(cluster.stele(command, exit_code=None).stdout.split())
-                assert "takes and create-only puts fail" in advice
+                assert "takes and puts fail" in advice
                 assert '"Losing a region" in docs/regions.md' in advice
             logins.during("gone", lambda: cluster.stele("region", "gone", "b", "--yes"))
             assert replayer["log_in"](links_of_b[0]) is None

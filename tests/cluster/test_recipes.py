@@ -1,5 +1,7 @@
 """The recipes under races on two real regions, and what they do while one region is down."""
 
+from unittest.mock import Mock
+
 import pytest
 import stele
 
@@ -47,6 +49,8 @@ def test_recipes_behave_as_documented_while_another_region_is_down(two, recipes)
     wait_until(takes_work_at_home)
     link = recipes.new_link("ann")
     assert [recipes.log_in(ticket) for ticket in (link, link, link[:-1])] == ["ann", None, None]
+    recipes.time = Mock(time=lambda: 0)
+    assert [recipes.may_send_code("ann") for _ in range(4)] == [True, True, True, False]
     ticket, code = recipes.new_code("ann")
     assert recipes.guess(recipes.guess(ticket, "typo")[1], code) == ("ann", None)
     recipes.store.create("ann", key=recipes.token_key("token"), home=recipes.HOME)
@@ -63,6 +67,9 @@ def test_recipes_behave_as_documented_while_another_region_is_down(two, recipes)
     assert not recipes.store.get_subject_documents("bob").complete
     token = recipes.start_session("ann")
     assert recipes.user_of(token) == "ann"
+    ended = recipes.start_session("ann")
+    recipes.log_out(ended)
+    assert recipes.user_of(ended) is None
     wait_until(lambda: recipes.log_out_everywhere("ann"))
     assert recipes.user_of(token) is None
 

@@ -104,7 +104,9 @@ def test_all_requests_of_a_region_fail_over_to_the_same_region(site):
 
 
 def test_real_node_forbids_the_failover_of_a_reuse_and_of_nothing_else(tmp_path):
-    config = f"[storage]\nballast_bytes = 0\n[replication]\ncopies = 1\n{REUSE_CONFIG}"
+    config = "[storage]\nballast_bytes = 0\n[replication]\ncopies = 1\n"
+    # A safe put needs every region anyway.
+    config += f'default_level = "one"\n{REUSE_CONFIG}'
     with closing(LocalCluster(tmp_path, regions=2, nodes=1, config=config)) as cluster:
         cluster.up()
         url = f"{cluster.http_url('a1')}/objects/k"

@@ -3,8 +3,9 @@
 ``tests/cluster/test_recipes.py`` tests races and the loss of a region on a real cluster.
 """
 
+import re
 import secrets
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ import stele.testing
 
 from tests.examples.accounts import Accounts, race
 from tests.examples.recipes import race_guesses, recipes_on
+from tests.support.pages import README, examples_of
 
 DAY_S = 86_400
 
@@ -85,12 +87,33 @@ def test_eight_racing_guesses_get_at_most_five_comparisons_and_one_login(recipes
 
 
 def test_racing_resends_get_three_codes_in_each_hour(recipes, url):
-    for _ in range(2):
+    recipes.time = Mock()
+    for start_s in (0, 3600):
+        recipes.time.time.return_value = start_s
         assert sum(race(*[lambda: recipes.may_send_code("ann")] * 10)) == 3
-        url.advance(3500)
+        url.advance(3599)
+        recipes.time.time.return_value += 3599
         assert not recipes.may_send_code("ann")
-        url.advance(101)
+        url.advance(1)
     assert recipes.may_send_code("eve")
+
+
+def test_erasure_does_not_lift_the_limit_on_codes(recipes):
+    recipes.time = Mock(time=lambda: 0)
+    assert recipes.may_send_code("ann")
+    recipes.store.erase_subject("ann")
+    assert [recipes.may_send_code("ann") for _ in range(3)] == [True, True, False]
+
+
+def test_no_recipe_names_a_level():
+    level = re.compile(r"How\(|consistency[=:]|sloppy|[?&][rw]=")
+    docs = README.parent / "docs"
+    pages = [README, docs / "reference/recipes.md", *docs.glob("*.md")]
+    programs = [*docs.glob("examples/*.*"), README.parent / "deploy/javascript/authjs.mjs"]
+    code = [(path.name, path.read_text("utf-8")) for path in programs]
+    for page in pages:
+        code += [(page.name, example.code) for example in examples_of(page.read_text("utf-8"))]
+    assert [name for name, text in code if level.search(text)] == []
 
 
 def test_forged_ticket_or_lost_take_allows_no_comparison(recipes, url):

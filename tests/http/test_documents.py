@@ -70,9 +70,9 @@ async def test_create_and_read_responses_have_expected_fields_and_headers(served
     assert (created.status, created.json(dict)) == (201, fields)
     assert (read.status, read.json(dict)) == (200, fields | {"content": "hello"})
     assert read.headers["cache-control"] == "no-store"
-    for answer in (created, read):
+    for answer, acked in ((created, 2), (read, 1)):
         assert answer.headers["etag"] == ETAG
-        assert answer.headers["stele-acks"] == "1/1; n=3; hints=0"
+        assert answer.headers["stele-acks"] == f"{acked}/1; n=3; hints=0"
     assert parse_document_id(fields["id"]) in served.store.records
 
 
@@ -97,7 +97,7 @@ async def test_deleted_document_is_unreadable_and_leaves_a_tombstone(served):
     problem = (await served.call("GET", target)).problem
     assert (deleted.status, deleted.body) == (204, b"")
     assert "content-length" not in deleted.headers
-    assert deleted.headers["stele-acks"] == "1/1; n=3; hints=0"
+    assert deleted.headers["stele-acks"] == "2/2; n=3; hints=0"
     assert (problem.code, problem.acks, problem.required) == ("deleted", 1, 1)
     (record,) = served.store.records.values()
     assert record.tombstone.purge_at_ms == NOW_MS + 5 + int(RETENTION_S * 1000)
@@ -173,28 +173,85 @@ QUERIES = {
 @one_loop
 async def test_consistency_parameters_are_passed_to_the_store():
     """Level names resolve against the cluster's replication factor. Other options get defaults."""
+    majority = WriteOptions(3, sloppy=False, level="quorum", is_safe=True)
     async with serving(replication=ReplicationSettings(copies=5)) as served:
         for query, (read, write, sloppy) in QUERIES.items():
             each_region = "each_quorum" in query
             levels = {} if "r=5" in query else {3: "quorum", 5: "all"}
-            written = WriteOptions(write, sloppy, each_region, level=levels.get(write, ""))
+            is_safe = not ("consistency=" in query or "w=" in query)
+            written = WriteOptions(
+                write, sloppy, each_region, level=levels.get(write, ""), is_safe=is_safe
+            )
             await served.call("POST", "/documents" + query, BODY)
             assert served.store.asked == written
             await served.call("GET", UNKNOWN + query)
             assert served.store.asked == ReadOptions(
-                read, sloppy, each_region, level=levels.get(read, "")
+                read, sloppy, each_region, level=levels.get(read, ""), is_safe="=" not in query
             )
             await served.call("DELETE", UNKNOWN + query)
-            assert served.store.asked == written
+            assert served.store.asked == (majority if is_safe else written)
+
+
+@one_loop
+@pytest.mark.parametrize("level", ["safe", "one"])
+async def test_only_a_safe_create_whose_key_may_have_a_rival_needs_a_majority(level):
+    unique = {"Prefer": "return=minimal, unique-key"}
+    bulk = b'{"operations": [{"op": "create", "content": "x", "idempotency_key": "bulk"}]}'
+    async with serving(replication=ReplicationSettings(default_level=level)) as served:
+        for target, body, headers, is_elected in (
+            ("/documents", BODY, {}, False),
+            ("/documents", BODY, {"Idempotency_Key": "a"}, True),
+            ("/documents", BODY, {"Idempotency_Key": "b"} | unique, False),
+            ("/documents?w=1", BODY, {"Idempotency_Key": "c"}, False),
+            ("/documents/_bulk", bulk, {}, True),
+            ("/documents/_bulk", bulk, unique, False),
+        ):
+            await served.call("POST", target, body, **headers)
+            asked, wanted = served.store.asked, is_elected and level == "safe"
+            assert (asked.quorum, asked.sloppy) == (1 + wanted, not wanted), (target, headers)
+
+
+@one_loop
+async def test_safe_create_reports_that_it_has_a_single_copy(served):
+    bulk = b'{"operations": [{"op": "create", "content": "x"}]}'
+    for target, body in (("/documents", BODY), ("/documents/_bulk", bulk)):
+        for query, more, is_single in (("", 0, False), ("", -1, True), ("?w=1", 0, False)):
+            served.store.more = more
+            response = await served.call("POST", target + query, body)
+            assert ("stele-single-copy" in response.headers) == is_single, (target, query)
+
+
+@one_loop
+async def test_safe_delete_of_generation_0_needs_a_time_or_a_session(served):
+    created = await served.call("PUT", "/objects/lock", b"ann")
+    target, first = "/documents?key=lock", {"Stele_Generation": "0"}
+    rejected = await served.call("DELETE", target, **first)
+    assert (rejected.status, b"creation time" in rejected.body) == (412, True)
+    assert (await served.call("GET", target)).status == 200
+    session = created.headers["stele-session"]
+    assert (await served.call("DELETE", target, Stele_Session=session, **first)).status == 204
+    assert (await served.call("GET", target)).status == 410
+
+
+@one_loop
+async def test_safe_delete_by_id_spares_a_document_that_its_session_has_not_seen(served):
+    own = await served.call("PUT", "/objects/lock", b"ann", Stele_TTL="1")
+    served.clock.now_ms += 60_000
+    await served.call("PUT", "/objects/lock", b"bob")
+    target, session = f"/documents/{own.json(dict)['id']}", own.headers["stele-session"]
+    assert (await served.call("DELETE", target, Stele_Session=session)).status == 204
+    assert (await served.call("GET", "/objects/lock")).body == b"bob"
+    assert (await served.call("DELETE", target)).status == 204
+    assert (await served.call("GET", "/objects/lock")).status == 404
 
 
 @one_loop
 async def test_acks_header_reports_replica_and_hint_counts(served):
     """More replicas may have responded than required, and some may have stored only a hint."""
     served.store.more, served.store.hints = 1, 1
-    created = await served.call("POST", "/documents", BODY)
+    created = await served.call("POST", "/documents?w=1", BODY)
     read = await served.call("GET", created.headers["location"])
-    deleted = await served.call("DELETE", created.headers["location"])
+    deleted = await served.call("DELETE", created.headers["location"] + "?w=1")
     for answer, hints in ((created, 1), (read, 0), (deleted, 1)):
         assert answer.headers["stele-acks"] == f"2/1; n=3; hints={hints}"
 

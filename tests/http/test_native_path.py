@@ -111,6 +111,13 @@ async def test_read_goes_to_the_coordinator_if_the_native_core_cannot_serve_it_l
     assert not await is_read_natively(served, f"{path}?r=2")
 
 
+async def test_only_a_safe_read_needs_a_lease(served):
+    path = await create(served)
+    served.own.has_lease = False
+    assert not await is_read_natively(served, path)
+    assert await is_read_natively(served, f"{path}?consistency=one")
+
+
 @pytest.mark.parametrize("confirms", [True, False])
 async def test_quorum_read_uses_the_native_core_only_if_a_peer_has_the_same_record(
     served, confirms

@@ -54,13 +54,15 @@ async def test_document_of_another_tenant_counts_as_absent(core, is_replica, key
                     assert (await served.call(method, target, **bearer(tenant=owner))).status == 200
 
 
-async def test_unresponsive_replicas_block_no_delete_and_reveal_no_content():
+async def test_nothing_is_deleted_or_taken_while_no_replica_can_name_the_tenant():
     async def time_out(*_):
         raise ReadTimeout("no replica has responded")
 
     async with serving(book=ClusterRegistry()) as served:
         own, path = await create(served, "bank", "shop")
-        served.store.read, token = time_out, bearer(tenant="shop")
-        assert (await served.call("DELETE", path, Stele_Timeout_Ms="1", **token)).status == 504
-        assert (await served.call("POST", f"{path}/take", **token)).status == 410
-        assert (await served.call("DELETE", own, **bearer(tenant="bank"))).status == 204
+        served.store.read, token, before = time_out, bearer(tenant="shop"), {**served.store.records}
+        for target in (path, f"{path}?consistency=one"):
+            assert (await served.call("DELETE", target, **token)).status == 504
+        assert (await served.call("POST", f"{path}/take", **token)).status == 504
+        assert served.store.records == before
+        assert (await served.call("DELETE", own, **bearer(tenant="bank"))).status == 504

@@ -209,7 +209,7 @@ def lines(served, event):
 
 async def test_create_and_delete_are_logged_with_document_and_request_ids(served):
     """So what a client reports can be found in the log, and the other way round."""
-    served.store.more, served.store.hints = 2, 1
+    served.store.more, served.store.hints = 1, 1
     body = b'{"content":"caf\\u00e9","ttl_seconds":60}'
     created = await served.call(
         "POST", "/documents", body, traceparent=SAMPLED, Idempotency_Key="secret-key"

@@ -5,9 +5,30 @@ from unittest.mock import patch
 
 from kvnode.replica.pauses import RECONNECT_WINDOW_S
 from kvnode.services.repair.catchup import CatchUp
+from kvnode.services.repair.lease_holder import LeaseHolder
+
+
+class _StayingBehind:
+    def __init__(self):
+        self._patches = [
+            patch.object(kind, "_request_missing_repairs", lambda *_: None)
+            for kind in (CatchUp, LeaseHolder)
+        ]
+
+    def __call__(self, test):
+        return self._patches[0](self._patches[1](test))
+
+    def __enter__(self):
+        for each in self._patches:
+            each.start()
+
+    def __exit__(self, *_):
+        for each in self._patches:
+            each.stop()
+
 
 #: A decorator or context manager for tests that need a stale replica: no node starts such repairs.
-staying_behind = patch.object(CatchUp, "_request_missing_repairs", lambda *_: None)
+staying_behind = _StayingBehind()
 
 
 async def caught_up(cluster):

@@ -11,7 +11,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from docservice.consistency import Quorums
+from docservice.consistency import Quorums, consistency_to_quorums, majority_if_safe
 from docservice.creation import NewDocument, content_as_bytes
 from docservice.operations.deletes import Deletion
 from docservice.operations.keys import KeyNotFound, KeyService
@@ -26,12 +26,15 @@ from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, WriteOptions, fit_quorum
 from kvnode.topology.ids import id_from_idempotency_key
+from kvnode.topology.settings import ReplicationSettings
 from tests.simulation.checker.history import Kind, NoAnswer, Operation, Refused
 from tests.simulation.labels import CLUSTER_ID, Labels, masked, tenant_of_key
 from tests.simulation.machine import SECRET
 
 TIMEOUT_S = 2.0
 MAJORITY = 2
+#: In place of a quorum: the request names no level.
+SAFE = "safe"
 #: How long after its deadline a client waits for an answer: deadlines are checked late, and clocks
 #: drift.
 PATIENCE_S = 0.5
@@ -102,6 +105,7 @@ class Clients:
 
     async def create(self, via, content, *, key=None, ttl_s=None, write=1, home=None, **how):
         """Create a document through a machine. ``how`` is passed on to ``_request``."""
+        how.setdefault("is_unique", key is None)
         document_id = id_of_key(key) if key is not None else None
         new = self._new_document(content, ttl_s, key, home)
 
@@ -120,7 +124,9 @@ class Clients:
 
     async def delete(self, via, document_id, *, write=1, erase=False, **how):
         def call(documents, options, *how):
-            nearest = ReadOptions(1, options.sloppy, options.quorum_in_each_region)
+            nearest = ReadOptions(
+                1, options.sloppy, options.quorum_in_each_region, is_safe=options.is_safe
+            )
             quorums = Quorums(nearest, options)
             return documents.delete(
                 Deletion(self._visible(document_id), quorums, *how, erase=erase, wait=wait)
@@ -170,9 +176,9 @@ class Clients:
 
         wait = self.client_wait(via, how.get("timeout_s", TIMEOUT_S))
         how |= {"erases": erase, "if_match": if_match}
-        number = len(self.history)
+        number, options = len(self.history), majority_if_safe(quorums.delete, 3)
         try:
-            return await self._request_by_key(call, Kind.DELETE, via, key, quorums.write, **how)
+            return await self._request_by_key(call, Kind.DELETE, via, key, options, **how)
         except KeyNotFound:
             # The read before the delete has decided this, so its level counts.
             self.history[number].options = replace(
@@ -216,6 +222,7 @@ class Clients:
 
         self.reused_ids.add(id_of_key(key))
         how |= {"key": key, "sloppy": options.sloppy, "each_region": options.quorum_in_each_region}
+        how["is_safe"] = options.is_safe
         return await self._request(
             with_keys, kind, via, id_of_key(key), quorum_of_three(options), **how
         )
@@ -238,10 +245,14 @@ class Clients:
         if_match=None,
         reuses_everywhere=False,
         nonce="",
+        is_unique=False,
+        is_safe=False,
     ):
         """Send a request, and record it with its answer. Raises StoreError or NoAnswer."""
         options_of = ReadOptions if kind is Kind.READ else WriteOptions
-        options = options_of(level, sloppy, each_region)
+        options = options_of(level, sloppy, each_region, is_safe=is_safe)
+        if level == SAFE:
+            options = _safe_options(kind, is_unique=is_unique)
         operation = self._invoke(kind, via, options, timeout_s)
         operation.document_id, operation.erases = document_id, erases
         operation.key, operation.by_key, operation.if_match = key, key is not None, if_match
@@ -324,6 +335,14 @@ class Clients:
             operation.disturbed = True
         task.add_done_callback(ignore_late_answer)
         raise NoAnswer(f"{operation.via} did not answer")
+
+
+def _safe_options(kind, *, is_unique):
+    """Return the options that the document API gives a request without a level."""
+    quorums = consistency_to_quorums(ReplicationSettings())
+    if kind is Kind.READ:
+        return quorums.read
+    return quorums.write if is_unique else majority_if_safe(quorums.write, 3)
 
 
 def _has_created(put, create, *, before):

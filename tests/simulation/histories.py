@@ -15,6 +15,7 @@ from kvnode.topology.settings import (
     HintSettings,
     RegionSettings,
 )
+from scripts.exemptions import NAMED_LEVEL_EXEMPTIONS
 from tests.simulation.changes import Changes, Raises, strays
 from tests.simulation.checker.workload import (
     MIX,
@@ -33,6 +34,7 @@ from tests.simulation.flow import WINDOW_BYTES
 from tests.simulation.following.faults import Following
 from tests.simulation.interruptions import InterruptedElections
 from tests.simulation.key_operators import Finalizer, FullDisks, Rotations, wrapped
+from tests.simulation.leases import Flicker, LeaseReaders
 from tests.simulation.lookups import Lookups
 from tests.simulation.loop import TEST, Order
 from tests.simulation.nemesis import (
@@ -92,6 +94,10 @@ def random_history(kind, seed, plan=None, **shares):
     async def scenario(cluster):
         cluster.features, network = features, cluster.loop.network
         cluster.watch.has_complete_history = True
+        if "safe" in features:
+            # Two regions can accept creates of one key with different content.
+            conflicts = set() if "regions" in features else {"conflict"}
+            cluster.watch.exempt.denied = NAMED_LEVEL_EXEMPTIONS | conflicts
         if "homes" in features:
             cluster.labels.give_homes(settings.region_names, seed)
         network.window_bytes = chance.choice(_WINDOWS_BYTES)
@@ -134,6 +140,7 @@ def _clients(cluster, plan):
         "backups": lambda: Backups(cluster, plan),
         "following": lambda: Following(cluster, plan),
         "settings": lambda: SettingsChanges(cluster, plan),
+        "safe": lambda: LeaseReaders(cluster),
     }
     clients = [build() for feature, build in builders.items() if feature in cluster.features]
     if "sickness" in cluster.features:
@@ -169,7 +176,7 @@ def _faults(cluster, plan, chance):
         most = min(4, len(cluster.settings.region_nodes(REGION)))
         faults.append(Raises(cluster, chance.randint(3, most)))
     kinds = {"finalizing": Finalizer, "own_keys": Rotations, "full_disks": FullDisks}
-    kinds |= {"sickness": Sickness}
+    kinds |= {"sickness": Sickness, "flicker": Flicker}
     return faults + [kind(cluster, plan) for feature, kind in kinds.items() if feature in features]
 
 

@@ -19,11 +19,12 @@ from contextlib import suppress
 from itertools import count
 from math import inf
 
-from docservice.operations.keys import object_quorums, redis_quorums
+from docservice.operations.keys import redis_quorums
 from docservice.outcomes import DocumentDeleted
 from kvnode.errors import StoreError
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from tests.simulation.checker.history import NoAnswer, Violation
+from tests.simulation.checker.workload import default_quorums_in, level_in
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS
 from tests.simulation.machine import COMMIT_LATENCY_S
@@ -156,6 +157,8 @@ class DeleteWitnesses(Witnesses):
         await chance.choice(endings)(chance.choice(near or [via]))
         ending = cluster.history[number]
         is_global = ending.options.quorum_in_each_region and not ending.homes
+        # A take ends no lease in another region.
+        is_global &= "safe" not in cluster.features
         for wait_s in sorted(chance.sample(_READ_AFTER_S, 2)):
             await asyncio.sleep(wait_s)
             readers = cluster.entrances if is_global else near
@@ -163,18 +166,25 @@ class DeleteWitnesses(Witnesses):
 
     async def _create_document(self, via, content):
         cluster, chance = self._cluster, self._chance
-        document_id = (await cluster.create(via, content, write=chance.randint(1, 2))).document_id
-        how = {"write": chance.randint(1, 2), "erase": chance.random() < 0.5}
+        level = level_in(cluster, chance.randint(1, 2))
+        document_id = (await cluster.create(via, content, write=level)).document_id
+        how = {"write": level_in(cluster, chance.randint(1, 2)), "erase": chance.random() < 0.5}
         how["each_region"] = chance.random() < 0.2
         endings = [
             lambda via: cluster.delete(via, document_id, **how),
             lambda via: cluster.take(via, document_id),
         ]
-        return document_id, endings, lambda via: cluster.read(via, document_id)
+        return (
+            document_id,
+            endings,
+            lambda via: cluster.read(via, document_id, read=level_in(cluster)),
+        )
 
     async def _put_key(self, via, content):
         cluster, key = self._cluster, self._cluster.labels.key(content)
-        quorums = self._chance.choice([object_quorums, redis_quorums])(cluster.settings)
+        quorums = self._chance.choice(
+            [default_quorums_in(cluster, via), redis_quorums(cluster.settings)]
+        )
         await cluster.put(via, key, content, quorums)
         endings = [
             lambda via: cluster.delete_key(via, key, quorums),

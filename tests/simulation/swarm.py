@@ -39,6 +39,8 @@ SHARES = {
     "programs": 0.12,
     "subject_reads": 0.4,
     "secrets": 0.25,
+    # With "safe", the clients name no level.
+    "safe": 0,
     # Operators.
     "erasures": 0.22,
     "backups": 0.2,
@@ -80,13 +82,14 @@ SHARES = {
     "twice": 0.05,
     "long": 0.1,
     "sickness": 0,
+    "flicker": 0,
 }
 #: The features that bring faults other than sickness, or that move or remove records.
 OTHER_FAULTS = frozenset(
     {
         *("transient", "broken_link", "disks", "read_errors", "full_disks", "clocks", "returns"),
         *("region_faults", "failover", "interruptions", "gone", "stalled_takes", "following"),
-        *("layouts", "copies", "own_keys", "erasures", "backups"),
+        *("layouts", "copies", "own_keys", "erasures", "backups", "flicker"),
     }
 )
 _CLIENTS = {"documents", "keys", "sessions"}
@@ -132,14 +135,17 @@ _EXCLUDED["full_disks"] = {"programs"}
 # The follower has its own loss of all disks.
 _EXCLUDED["following"] = {"total_loss"}
 _EXCLUDED["hints_alone"] |= {"following", "sickness"}
-_EXCLUDED["returns"] |= {"sickness"}
+_EXCLUDED["returns"] |= {"sickness", "flicker"}
+_EXCLUDED["hints_alone"] |= {"flicker"}
+_EXCLUDED["one_node"] |= {"flicker"}
 # A sick node has a full disk at times, and its witnesses use secrets.
 _EXCLUDED["sickness"] = {"programs", "finalizing"}
 
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
 PRESETS = {
-    "all": {"lookups": 0.12, "following": 0.12, "aging": 0.3, "sickness": 0.3, "one_node": 0.35},
+    "all": {"lookups": 0.12, "following": 0.12, "aging": 0.3, "sickness": 0.3, "one_node": 0.35}
+    | {"safe": 0.3, "flicker": 0.1},
     "histories": _ONLY_TRANSIENT | {"documents": 1, "programs": 0.25, "hints_alone": 0.2},
     "lifetimes": _ONLY_TRANSIENT
     | _NO_SPECIAL
@@ -176,6 +182,8 @@ PRESETS = {
     | {"purges": 0.1, "more_nodes": 0.3, "regions": 0.3, "keys": 0.25, "sessions": 0.05},
 }
 PRESETS["aging"] = PRESETS["following"] | {"aging": 1, "purges": 1, "long": 0.3, "regions": 0.1}
+PRESETS["safe"] = {"safe": 1, "flicker": 0.7, "sickness": 0.2, "more_nodes": 0.35, "keys": 0.6}
+PRESETS["safe"] |= {"hints_alone": 0, "returns": 0, "programs": 0, "secrets": 0.05}
 
 
 def features_of(kind, seed, **shares):

@@ -41,6 +41,7 @@ from tests.simulation.ablations import (
     repeats,
     requests,
     reuse,
+    safe_level,
     sealing,
     secrets,
     sessions,
@@ -58,7 +59,7 @@ REGISTERED = (
     *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
-    *(node_keys, read_errors, repeatable_takes, repeats, sealing, secrets),
+    *(node_keys, read_errors, repeatable_takes, repeats, safe_level, sealing, secrets),
     *(aging, closing, corpus, following, period_recovery, sick_nodes, starts, waits),
 )
 # In an order that doesn't depend on who imports them.

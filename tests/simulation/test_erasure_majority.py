@@ -9,6 +9,7 @@ import pytest
 from kvnode.errors import CutOff, WriteTimeout
 from kvnode.rpc.operations import Op
 from kvnode.services.removal import subject_search
+from tests.simulation.catching_up import staying_behind
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 from tests.simulation.support.erasure_orders import (
@@ -17,6 +18,7 @@ from tests.simulation.support.erasure_orders import (
     erase_subject,
     via_service,
 )
+from tests.simulation.support.reads import leased
 
 
 def cut_off_from_nodes(cluster, name):
@@ -143,3 +145,21 @@ async def test_erasure_is_accepted_while_a_few_partitions_have_no_majority(clust
     assert cluster.nodes["a3"].serving.placement.fraction_of_partitions_with_quorum(2) < 1
     erasure = await erase(cluster, "a3")
     assert (erasure.dropped_node_count, erasure.node_count) == (4, 6)
+
+
+@simulated(settings_of(partitions=1), seeds=2)
+async def test_erasure_ends_the_read_lease_of_a_node_that_it_cannot_reach(cluster):
+    document_id = await create(cluster, "a2", "session", "ann", quorum=3)
+    await leased(cluster, document_id, "a1")
+    cluster.loop.network.partition(["a1"], ["a3"])
+
+    has_lease = partial(cluster.nodes["a1"].serving.replica.states.has_read_lease, 0)
+    with staying_behind:
+        erasing = asyncio.ensure_future(erase(cluster, "a3"))
+        # Each check renews the lease, as a read does.
+        while not erasing.done():
+            has_lease()
+            await asyncio.wait([erasing], timeout=0.02)
+        await erasing
+        assert not has_lease()
+    await cluster.calm()

@@ -56,7 +56,7 @@ async def _seconds_to_take(cluster, via, document_id):
 
 @pytest.mark.parametrize("is_fast", [True, False])
 @simulated(WIDE)
-async def test_take_at_home_makes_no_round_trip_to_another_region(cluster, is_fast):
+async def test_take_at_home_makes_only_the_round_trip_of_its_tombstone(cluster, is_fast):
     for link in _links(cluster, "a", "b"):
         cluster.loop.network.latency_s[link] = (_ONE_WAY_S, _ONE_WAY_S)
     with pytest.MonkeyPatch.context() as patch:
@@ -65,7 +65,9 @@ async def test_take_at_home_makes_no_round_trip_to_another_region(cluster, is_fa
             home = cluster.machines[via].region
             for _ in range(4):
                 document_id = await secret(cluster, via, home=home)
-                assert await _seconds_to_take(cluster, via, document_id) < _ONE_WAY_S, "round trip"
+                assert await _seconds_to_take(cluster, via, document_id) < 3 * _ONE_WAY_S, (
+                    "round trip"
+                )
         assert await _seconds_to_take(cluster, "a1", await secret(cluster)) > 4 * _ONE_WAY_S
 
 

@@ -14,7 +14,6 @@ from unittest.mock import Mock
 import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.operations.keys import object_quorums
 from kvnode.admin.reports import report_document_replicas
 from kvnode.errors import (
     IdempotencyKeyDeleted,
@@ -52,6 +51,7 @@ from tests.simulation.support.lifecycle import RETENTION_S, ending, holders, pur
 from tests.simulation.support.nodes import is_on_probation, on
 from tests.simulation.support.repairs import UNREPAIRED
 from tests.simulation.support.takes import moving
+from tests.support.levels import quorums_at_level_one
 
 # One winner ---------------------------------------------------------------------------------------
 
@@ -168,7 +168,7 @@ async def test_rebuilt_replica_gets_its_lost_vote_back(cluster):
     """The acknowledged record is only in hints, and the other voter can't finish the election."""
     key, sloppy = (
         Key(cluster),
-        object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(sloppy=True)),
+        quorums_at_level_one(cluster.settings, DEFAULT_CONSISTENCY._replace(sloppy=True)),
     )
     for sender in ("a4", "a5"):
         key.lose(sender, [Op.MERGE], *OWNERS)
@@ -234,7 +234,7 @@ async def test_vote_of_a_global_election_is_not_finished_in_one_region(cluster):
     in_b = cluster.owners_in_region("b", key.id)
     await key.abandon("a4", "global", voters=in_b)
     cluster.cut_off("b")
-    regional = object_quorums(cluster.settings)
+    regional = quorums_at_level_one(cluster.settings)
     assert await key.set(in_b[0], "regional", regional, create_only=False) == "unavailable"
     assert not any(cluster.nodes[node].stored(key.id) for node in in_b)
     await cluster.heal()
@@ -244,7 +244,7 @@ async def test_vote_of_a_global_election_is_not_finished_in_one_region(cluster):
 
 @simulated(reusing(settings_of(regions="ab")), seeds=3)
 async def test_create_only_put_has_one_winner_in_all_regions(cluster):
-    quorums = object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(w=1))
+    quorums = quorums_at_level_one(cluster.settings, DEFAULT_CONSISTENCY._replace(w=1))
     for number in range(5):
         key, started_s = Key(cluster, f"key {number}"), cluster.now_s()
         racers = (key.set(via, f"{number} {via}", quorums) for via in cluster.machines)
@@ -263,7 +263,7 @@ async def test_key_is_free_after_a_cut_between_regions(cluster):
 
 @simulated(reusing(settings_of(regions="ab")))
 async def test_one_take_ends_both_documents_of_a_conflict_between_regions(cluster):
-    key, regional = Key(cluster, "key"), object_quorums(cluster.settings)
+    key, regional = Key(cluster, "key"), quorums_at_level_one(cluster.settings)
     cluster.cut_off("b")
     for via in (A1, "b1"):
         assert await key.set(via, via, regional, create_only=False) == "created"
@@ -277,7 +277,7 @@ async def test_one_take_ends_both_documents_of_a_conflict_between_regions(cluste
 @simulated(settings_of(regions="ab", lifecycle=ending().lifecycle))
 async def test_unpurged_delete_from_another_region_removes_a_put_after_its_purge_time(cluster):
     """The cut blocks the purge, and a tombstone wins until it is purged (lifecycle rule 12)."""
-    key, regional = Key(cluster, "key"), object_quorums(cluster.settings)
+    key, regional = Key(cluster, "key"), quorums_at_level_one(cluster.settings)
     cluster.cut_off("b")
     await cluster.delete("b1", key.id, write=2)
     await asyncio.sleep(RETENTION_S + 1)
@@ -405,7 +405,7 @@ async def test_pause_after_a_slow_ballot_ends_before_the_deadline(cluster):
 
 @simulated(FIVE)
 async def test_confirming_a_dead_record_leaves_time_for_the_delete(cluster):
-    key, weak, timeout_s = Key(cluster), object_quorums(cluster.settings), 0.4
+    key, weak, timeout_s = Key(cluster), quorums_at_level_one(cluster.settings), 0.4
     await key.set(A1, "first")
     await cluster.delete_key(A1, key.name, key.quorums)
     await asyncio.sleep(CAUGHT_UP_S)
@@ -500,7 +500,7 @@ async def test_take_does_not_erase_a_document_that_a_fast_clock_has_hidden_from_
 
 @simulated(FIVE, seeds=2)
 async def test_key_is_set_and_removed_many_times_in_one_session(cluster):
-    key, quorums, session = Key(cluster), object_quorums(cluster.settings), SimSession()
+    key, quorums, session = Key(cluster), quorums_at_level_one(cluster.settings), SimSession()
     for number, via in enumerate([*cluster.machines] * 2):
         assert await key.set(via, str(number), quorums, session=session) == "created"
         assert await key.get(A1, quorums, session=session) == str(number)
@@ -524,7 +524,7 @@ async def test_replica_that_missed_a_generation_does_not_hide_it(cluster):
     assert await key.take(A1) == "second"
     await cluster.restart(A3)
     assert await key.set("a4", "third") == "created"
-    assert await key.get(A1, object_quorums(cluster.settings)) == "third"
+    assert await key.get(A1, quorums_at_level_one(cluster.settings)) == "third"
     assert await key.get(A2, session=session) == "third"
 
 
@@ -540,7 +540,7 @@ async def test_slow_replica_does_not_hide_the_successor_of_what_a_session_saw_ex
         key.lose(sender, ELECTION, A1)
     assert await key.get(A2, session=session) is None
     assert await key.set("a4", "second") == "created"
-    assert await key.get(A1, object_quorums(cluster.settings), session=session) == "second"
+    assert await key.get(A1, quorums_at_level_one(cluster.settings), session=session) == "second"
 
 
 @simulated(reusing(ending(hints=HintSettings(total_bytes_max=0))))
@@ -593,6 +593,7 @@ async def test_late_generation_costs_no_more_than_an_early_one(cluster):
 @simulated(FIVE)
 async def test_operator_sees_the_generation_on_each_replica(cluster):
     key = Key(cluster)
+    await asyncio.sleep(CAUGHT_UP_S)
     await key.set(A1, "first")
     await key.take(A1)
     key.lose(A1, ELECTION, A3)
@@ -654,7 +655,7 @@ async def test_session_of_a_rejected_create_does_not_hide_the_next_document(clus
 @pytest.mark.parametrize("via", [A1, DOCS])
 @simulated(FIVE)
 async def test_session_of_a_rejected_create_hides_the_deleted_generation(cluster, via):
-    key, session, weak = Key(cluster), SimSession(), object_quorums(cluster.settings)
+    key, session, weak = Key(cluster), SimSession(), quorums_at_level_one(cluster.settings)
     stale = A2 if key.first_node_of_document_service() == A3 else A3
     await key.set(A1, "first")
     await key.take(A1)

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.operations.keys import object_quorums
 from docservice.outcomes import DocumentDeleted
 from kvnode.errors import IdempotencyKeyDeleted, RejectedByRegion, Unavailable
 from kvnode.rpc.connection import RpcFailure
@@ -17,6 +16,7 @@ from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.support.elections import STEP_S, Key, call_now
 from tests.simulation.support.regions import COMPARED, LEVELLED
+from tests.support.levels import quorums_at_level_one
 
 KEY = "the key"
 A, B = ("a1", "a2", "a3"), ("b1", "b2", "b3")
@@ -34,7 +34,7 @@ class Object(Key):
 
     def __init__(self, cluster):
         super().__init__(cluster, KEY)
-        self.quorums = object_quorums(cluster.settings)
+        self.quorums = quorums_at_level_one(cluster.settings)
 
     async def set(self, via, value, quorums=None, **how):
         return await super().set(via, value, quorums, create_only=False, **how)
@@ -69,7 +69,9 @@ async def test_only_a_reuse_at_the_default_level_needs_the_other_region(cluster,
         await key.set(
             via,
             "cached",
-            object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(consistency="quorum")),
+            quorums_at_level_one(
+                cluster.settings, DEFAULT_CONSISTENCY._replace(consistency="quorum")
+            ),
         )
         == "created"
     )
@@ -104,7 +106,7 @@ async def test_delete_in_another_region_removes_a_reused_key_at_once(cluster, vi
     assert (
         await key.get(
             "a1",
-            object_quorums(
+            quorums_at_level_one(
                 cluster.settings, DEFAULT_CONSISTENCY._replace(consistency="each_quorum")
             ),
         )
@@ -323,7 +325,9 @@ async def test_repair_delivers_a_delete_whose_successor_has_expired(cluster):
     await level(cluster)
     await separate(cluster)
     await cluster.delete("b1", key.id, write=3)
-    local = object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(consistency="quorum"))
+    local = quorums_at_level_one(
+        cluster.settings, DEFAULT_CONSISTENCY._replace(consistency="quorum")
+    )
     assert await key.set("b1", "brief", local, ttl_s=1) == "created"
     await asyncio.sleep(EXPIRED_S)
     outbox = cluster.nodes["b1"].serving.replica.outbox

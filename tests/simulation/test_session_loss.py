@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from docservice.operations.keys import KeyNotFound, object_quorums
+from docservice.operations.keys import KeyNotFound
 from docservice.outcomes import DocumentNotFound, SessionUnreachable
 from kvnode.errors import WriteTimeout
 from kvnode.rpc.operations import Op
@@ -15,6 +15,7 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.run import simulated
 from tests.simulation.support.elections import Key
 from tests.simulation.support.regions import TWO, A, B
+from tests.support.levels import quorums_at_level_one
 
 KEY = "code/ann"
 REUSING = Conditions(reuses_deleted_keys=True)
@@ -25,7 +26,7 @@ each_history = pytest.mark.parametrize(
 
 async def session_that_outlived(cluster, history):
     """Return a session whose documents are gone, as after a restore from an earlier backup."""
-    quorums, session = object_quorums(cluster.settings), SimSession()
+    quorums, session = quorums_at_level_one(cluster.settings), SimSession()
     for number, step in enumerate(history.split()):
         if step == "put":
             await cluster.put("a1", KEY, f"lost {number}", quorums, session=session)
@@ -83,7 +84,7 @@ async def test_lost_document_is_not_found_once_every_node_responds(cluster, step
 @simulated(settings_of(), conditions=REUSING, seeds=1)
 async def test_take_that_erases_a_document_without_returning_it_has_an_unknown_outcome(cluster):
     """The only replica with the session's delete is down, so the others still have the document."""
-    quorums, session = object_quorums(cluster.settings), SimSession()
+    quorums, session = quorums_at_level_one(cluster.settings), SimSession()
     await cluster.put("a1", KEY, "deleted", quorums, session=session)
     await asyncio.sleep(1)
     Key(cluster, KEY).lose("a1", [Op.MERGE], "a2", "a3")
@@ -98,7 +99,7 @@ async def test_take_that_erases_a_document_without_returning_it_has_an_unknown_o
 
 async def session_that_saw_a_rival_expire(cluster, order=("b1", "a1")):
     """Set a key in two regions that are cut apart. Only the value in region a has a TTL."""
-    quorums, session = object_quorums(cluster.settings), SimSession()
+    quorums, session = quorums_at_level_one(cluster.settings), SimSession()
     await caught_up(cluster)
     cluster.loop.network.partition((*A, DOCS), B)
     for via in order:

@@ -10,6 +10,7 @@ from docservice.operations.takes import Taking
 from docservice.sessions.session import Session
 from kvnode.coordinator.fast_take import FastTakes
 from kvnode.errors import StoreError, Unavailable
+from kvnode.replica.read_leases import RESTART_GUARD_S
 from kvnode.rpc.connection import Connection
 from kvnode.rpc.operations import Op
 from kvnode.runtime.waits import ClientWait
@@ -227,6 +228,7 @@ async def test_reservation_in_a_paused_replica_blocks_no_later_take(cluster):
 @simulated()
 async def test_tombstone_of_a_won_take_is_stored_however_late(cluster):
     document_id = await secret(cluster)
+    await asyncio.sleep(RESTART_GUARD_S)
     cluster.pause("a3")
     assert await take(cluster, "a1", document_id, _TIMEOUT_S) == "won"
     await asyncio.sleep(_PAUSE_S)

@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from math import inf
 from types import MappingProxyType
 
 import pytest
@@ -45,6 +46,10 @@ class Line(Wire):
     usable_links = MappingProxyType({})
     untried_peers = frozenset
 
+    def predates_safe_level(self, _):
+        """These replicas grant no read leases."""
+        return True
+
     def request(self, node, op, deadline_s, fields, *more):
         if op is Op.MERGE:
             self.urgent[node] = not fields.deferrable
@@ -80,6 +85,7 @@ class Region:
             capacity=new_capacity(),
             copies=3,
         )
+        self.context.lease_grants._started_s = -inf
         self.coordinator = Coordinator(self.context, SystemEntropy())
         self._last = 0
         self.begin()

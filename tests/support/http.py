@@ -347,6 +347,7 @@ class LocalReplica:
         self._written = {}
         #: Whether this process may answer without asking others.
         self.answers = True
+        self.has_lease = True
         #: Whether a peer confirms this process's records, for reads at R=2.
         self.confirms = True
         #: Whether a peer sends its record, if this process is not a replica.
@@ -373,6 +374,9 @@ class LocalReplica:
         return self.answers
 
     serves_partition = can_read_locally
+
+    def has_read_lease(self, _):
+        return self.has_lease
 
     def find_live(self, _, __, done):
         done(None)

@@ -3,13 +3,15 @@
 from functools import partial
 from itertools import filterfalse
 
-from docservice.operations import elections, subject_documents
+from docservice.client.dispatch import Dispatch
+from docservice.http.handlers import creates
+from docservice.operations import subject_documents
 from kvnode.model import subject_lookup
 from kvnode.replica import subject_listing
 from tests.simulation.ablations import collect_tests, first_failing, instead
 from tests.simulation.support import client_calls
 
-races = collect_tests("tests/simulation/test_preferred_elections.py")
+races = collect_tests("tests/simulation/test_client_creates.py")
 sessions = collect_tests("tests/simulation/test_sessions.py")
 subjects = collect_tests("tests/simulation/test_subject_documents.py")
 
@@ -17,19 +19,21 @@ subjects = collect_tests("tests/simulation/test_subject_documents.py")
 _RACE = partial(
     races.test_racing_creates_with_default_options_have_one_winner, 0, client_calls.create_one
 )
-_NO_MAJORITY = partial(
-    races.test_create_falls_back_without_a_majority, 0, client_calls.create_one, "killed"
+_SINGLE_COPY = partial(
+    races.test_create_that_a_cut_off_node_has_stored_alone_is_repeated_elsewhere,
+    0,
+    client_calls.create_one,
 )
 
 
-@instead(elections, "at_least_majority", "KeyReused", _RACE)
+@instead(creates, "majority_if_safe", "KeyReused", _RACE)
 def chosen_key_is_created_without_an_election(options, _):
     return options
 
 
-@instead(elections, "_lacked_majority", "Unavailable", _NO_MAJORITY)
-def create_fails_without_a_majority(_):
-    return False
+@instead(Dispatch, "add_second_copy", "only a1 has it", _SINGLE_COPY)
+async def single_copy_is_not_repeated(self, send):
+    """A client accepts a create that only a node which is cut off has stored."""
 
 
 _ONLY_COPY = partial(subjects.test_is_incomplete_while_the_only_copy_is_unreachable, 0)

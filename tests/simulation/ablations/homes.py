@@ -16,7 +16,7 @@ tests = collect_tests("tests/simulation/test_homes.py")
 
 _TWO_WINNERS = "I34: |'won'"
 _LOST_HOME = partial(tests.test_no_take_returns_a_document_whose_home_was_declared_gone, 0)
-_NO_ROUND_TRIP = tests.test_take_at_home_makes_no_round_trip_to_another_region
+_NO_ROUND_TRIP = tests.test_take_at_home_makes_only_the_round_trip_of_its_tombstone
 _LATE_TAKE = partial(tests.test_region_serves_only_once_it_has_what_was_decided_without_it, 0)
 _RETURN = first_failing(tests.test_others_serve_throughout_the_return_of_a_region, 3)
 

@@ -9,7 +9,8 @@ Rules
 I1   An acknowledged create is never absent for a read with w + r > N, and never deleted by itself.
 I2   A 404 needs "absent" from a majority of the owners, and from at least R. None of them had the
      document on disk.
-I3   An acknowledged delete is never undone for a strict read with w + r > N.
+I3   An acknowledged delete is never undone for a strict read with w + r > N. A safe read counts as
+     a strict one of a majority, after a delete at a majority in its region.
 I33  A deletion that a strict read with R has reported is not undone for one with R + r > N.
 I8   All reads of an id give the same bytes.
 I4   A document that has begun to be purged is never read again, anywhere.
@@ -321,7 +322,10 @@ def _deletes(deletes, creates, found, evidence):
                 # A create without a response has reused the key for a new document.
                 continue
             heard = op.heard(op.answer.read_result.response_count)
-            if not op.options.sloppy and _must_see(op, heard, delete, evidence):
+            is_strict = not op.options.sloppy
+            if delete.has_outlasted_lease_of(op, evidence.bounds):
+                is_strict, heard = True, max(heard, evidence.bounds.copies // 2 + 1)
+            if is_strict and _must_see(op, heard, delete, evidence):
                 yield "I3", f"still there: {op}, after {delete}"
         for op in _that_meet(creates, delete, evidence):
             if not op.acknowledged or created_after(

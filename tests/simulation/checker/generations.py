@@ -23,7 +23,8 @@ I42  An acknowledged document that is discarded for a rival is listed as a confl
 
 Until the replicas have converged, I1, I3 and I9 need requests that *meet*: both use a majority, in
 a common region. A put that reuses its key uses every region, unless it has chosen a level. A
-session gives I1 and I3 at any level. ``scripts.exemptions`` has all exceptions.
+safe read counts as a majority, and a session gives I1 and I3 at any level. ``scripts.exemptions``
+has all exceptions.
 """
 
 from itertools import combinations, filterfalse, product
@@ -510,6 +511,13 @@ class _Key:
         if not op.by_key and isinstance(op.answer, CreateSuccess) and op.answer.replayed:
             # A repeated idempotency key needs no election, and hints may make up its quorum.
             is_strict &= not options.sloppy or op.counted >= majority
+        if op.kind is Kind.READ and options.is_safe:
+            is_found = isinstance(op.answer, FoundDocument)
+            # A put ends the leases only if it may follow a delete.
+            ends_leases = earlier.may_delete or self.bounds.reuses_deleted_keys
+            is_strict = not is_found or (
+                ends_leases and earlier.has_outlasted_lease_of(op, self.bounds)
+            )
         if earlier.stored is not None:
             is_durable = earlier.counted >= majority
         else:
@@ -583,6 +591,11 @@ def _must_remove(delete, document):
         return False
     if delete.won:
         return True
+    if delete.options.is_safe and not (delete.by_key or delete.answer.acked):
+        # An id means the document that the session has last seen under it.
+        seen = [op for op in delete.heard_before if op.document_id == delete.document_id]
+        if seen and all(_shown(op) != document.create for op in seen):
+            return False
     tombstone = delete.answer.record.tombstone
     return (tombstone is not None and names(tombstone, document.create)) or (
         delete.if_match is None and any(map(delete.follows, document.writes))

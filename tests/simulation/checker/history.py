@@ -154,6 +154,19 @@ class Operation(msgspec.Struct, eq=False):
             return self.replicas
         return max(0, self.replicas - max(0, stored.required - self.options.quorum))
 
+    def has_outlasted_lease_of(self, read, bounds):
+        """Whether this write has ended every lease with which a safe read could have missed it."""
+        has_majority = min(self.options.quorum, self.counted) > bounds.copies // 2
+        # The take of a document with a home elsewhere needs no majority here.
+        has_voted = not self.homes or bounds.region_of.get(self.via) in self.homes
+        return (
+            read.options.is_safe
+            and has_majority
+            and has_voted
+            and bounds.together(read.via, self.via)
+            and not self.is_implied
+        )
+
     def follows(self, earlier):
         """Whether it began after another operation had ended."""
         return earlier.answered_s is not None and self.invoked_s >= earlier.answered_s
@@ -203,6 +216,8 @@ class Operation(msgspec.Struct, eq=False):
     def __str__(self):
         until = f"{self.answered_s:.4f}" if self.answered_s is not None else "open"
         asked = f"{self.kind.value} via {self.via} {self.options.quorum}"
+        if self.options.is_safe:
+            asked += " safe"
         if self.options.quorum_in_each_region:
             asked += " in each region"
         elif not self.options.sloppy:

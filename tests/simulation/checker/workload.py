@@ -24,8 +24,9 @@ from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import StoreError
 from kvnode.topology.ids import DocumentId, is_secret_id
 from tests.simulation.checker.history import NoAnswer
-from tests.simulation.clients import SimSession, id_of_key, quorum_of_three
+from tests.simulation.clients import SAFE, SimSession, id_of_key, quorum_of_three
 from tests.simulation.plan import Trouble
+from tests.support.levels import quorums_at_level_one
 
 #: How long a key is used. This is less than the tombstone retention, which frees the key again.
 _KEY_LASTS_S = 4.0
@@ -47,6 +48,17 @@ _PAUSE_S = (0.0, 0.25)
 _TIMEOUTS_S = (0.3, 1.0, 2.0)
 #: How often a put or a take has no nonce, is sent once, or is resent.
 _SENDINGS = {"no nonce": 3, "once": 4, "resent at once": 1, "resent later": 2}
+
+
+def level_in(cluster, level=1):
+    """Return a client's quorum, or SAFE in a history whose clients name no level."""
+    return SAFE if "safe" in cluster.features else level
+
+
+def default_quorums_in(cluster, via):
+    """Return the quorums of ``/objects``. Without the feature "safe", the default level is one."""
+    quorums_of = object_quorums if "safe" in cluster.features else quorums_at_level_one
+    return quorums_of(cluster.machines[via].settings_in_effect)
 
 
 async def _send_and_maybe_resend(cluster, chance, send, *, session=None, meanwhile=None, **how):
@@ -132,6 +144,8 @@ class Workload(Trouble):
         if self.everywhere:
             how |= {"sloppy": False, "each_region": True}
             level, mark = _QUORUM, " everywhere"
+        else:
+            level = level_in(cluster, level)
         match kind:
             case "create" | "ending":
                 content = self._new_content(mark)
@@ -141,7 +155,12 @@ class Workload(Trouble):
                 era = int(cluster.now_s() / _KEY_LASTS_S)
                 key = f"{kind} {era}.{chance.randrange(_KEYS)}"
                 body = f"{key}, body {chance.randrange(_BODIES)}{mark}"
-                write = max(level, _QUORUM) if kind == "strong" else 1
+                if level == SAFE:
+                    # A key that skips the election has only one body.
+                    write, how["is_unique"] = SAFE, kind == "weak"
+                    body = f"{key}, only body" if kind == "weak" else body
+                else:
+                    write = max(level, _QUORUM) if kind == "strong" else 1
                 await cluster.create(
                     via, body, key=cluster.labels.key(key + mark), write=write, **how
                 )
@@ -204,7 +223,7 @@ class Takers(Workload):
         first, taker, second = self._chance.choices(cluster.entrances, k=3)
 
         def put(via, content):
-            quorums = object_quorums(cluster.machines[via].settings_in_effect)
+            quorums = default_quorums_in(cluster, via)
             return cluster.put(via, key, f"{key}, {content}", quorums)
 
         await put(first, "first value")
@@ -269,22 +288,20 @@ class Sessions(Trouble):
         cluster, chance = self._cluster, self._chance
         (kind,) = chance.choices(list(self._mix), list(self._mix.values()))
         via = chance.choice(cluster.entrances)
-        timeout_s = chance.choice([0.3, 1.0])
+        how, level = {"timeout_s": chance.choice([0.3, 1.0]), "session": session}, level_in(cluster)
         match kind:
             case "create" | "ending":
                 self._contents += 1
                 content = f"of a session, {self._contents}"
                 ttl_s = chance.choice(_SESSION_LIVES_S) if kind == "ending" else None
-                await cluster.create(
-                    via, content, ttl_s=ttl_s, timeout_s=timeout_s, session=session
-                )
+                await cluster.create(via, content, ttl_s=ttl_s, write=level, **how)
             case "keyed":
                 key = f"of sessions {int(cluster.loop.time() / 4)}.{chance.randrange(_SHARED)}"
                 body = f"{key}, body {chance.randrange(_BODIES)}"
-                await cluster.create(via, body, key=key, timeout_s=timeout_s, session=session)
+                await cluster.create(via, body, key=key, write=level, **how)
             case "delete":
                 document_id = self._heard_of(session.heard)
-                await cluster.delete(via, document_id, timeout_s=timeout_s, session=session)
+                await cluster.delete(via, document_id, write=level, **how)
             case _:
                 among = {
                     "again": session.heard[-1:],
@@ -292,7 +309,7 @@ class Sessions(Trouble):
                     "other": cluster.history[-_STRANGERS:],
                 }
                 document_id = self._heard_of(among[kind])
-                await cluster.read(via, document_id, timeout_s=timeout_s, session=session)
+                await cluster.read(via, document_id, read=level, **how)
 
     def _heard_of(self, operations):
         return self._chance.choice(_ids_in(operations, self._cluster))
@@ -397,12 +414,14 @@ class KeyClients(Trouble):
 
     def _quorums_of(self, index, via):
         settings = self._cluster.machines[via].settings_in_effect
+        if "safe" in self._cluster.features:
+            index = 0
         if index % _KEYS_PER_WEAK_KEY == _KEYS_PER_WEAK_KEY - 1:
             return object_quorums(settings, DEFAULT_CONSISTENCY._replace(w=1))
         if index % _KEYS_PER_WEAK_KEY == _KEYS_PER_WEAK_KEY // 2:
             return object_quorums(settings, DEFAULT_CONSISTENCY._replace(consistency="quorum"))
         is_redis = self._chance.random() < self._redis_share
-        return redis_quorums(settings) if is_redis else object_quorums(settings)
+        return redis_quorums(settings) if is_redis else default_quorums_in(self._cluster, via)
 
     async def _call(self, kind, used, session=None):
         cluster, chance = self._cluster, self._chance
@@ -413,6 +432,8 @@ class KeyClients(Trouble):
         write, erase = quorums.write, chance.random() < 0.5
         by_id = {"write": quorum_of_three(write), "sloppy": write.sloppy, **how}
         by_id["each_region"] = write.quorum_in_each_region
+        if write.is_safe:
+            by_id["write"] = SAFE
         # The checks recognise a reused key by its first request.
         match kind if id_of_key(key) in cluster.reused_ids else "put":
             case "put" | "create only":
@@ -423,7 +444,7 @@ class KeyClients(Trouble):
             case "get":
                 await cluster.get(via, key, quorums, **how)
             case "read by id":
-                level, sloppy = chance.randint(1, 3), chance.random() < 0.5
+                level, sloppy = level_in(cluster, chance.randint(1, 3)), chance.random() < 0.5
                 await cluster.read(via, id_of_key(key), read=level, sloppy=sloppy, **how)
             case "delete":
                 await cluster.delete_key(via, key, quorums, erase=erase, **how)

@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.operations.keys import object_quorums, redis_quorums
+from docservice.operations.keys import redis_quorums
 from kvnode.errors import AdminRequestRefused, StoreError
 from kvnode.state.cluster_state import is_region_declared_gone
 from kvnode.storage.keys import region_state_key
@@ -37,6 +37,7 @@ from tests.simulation.run import simulate
 from tests.simulation.staged import states
 from tests.simulation.staged.script import Erase, Jump
 from tests.simulation.strikes import Words, say
+from tests.support.levels import quorums_at_level_one
 
 #: Most clocks are corrected within this share of the retention, before their jump is confirmed.
 _JUMP_SHARE = 0.7
@@ -258,7 +259,7 @@ class _Client:
         settings = self._cluster.machines[step.via].settings_in_effect
         if step.level == "redis":
             return redis_quorums(settings)
-        return object_quorums(settings, DEFAULT_CONSISTENCY._replace(**_LEVELS[step.level]))
+        return quorums_at_level_one(settings, DEFAULT_CONSISTENCY._replace(**_LEVELS[step.level]))
 
     async def _put(self, step, **how):
         cluster, quorums = self._cluster, self._quorums(step)

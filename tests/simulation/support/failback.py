@@ -1,12 +1,12 @@
 """Waits until a region that was cut off has caught up."""
 
-from docservice.operations.keys import object_quorums
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import unready_reasons
 from tests.simulation.support.regions import A, B
+from tests.support.levels import quorums_at_level_one
 
 TWO = settings_of(regions="ab")
-QUORUMS = object_quorums(TWO)
+QUORUMS = quorums_at_level_one(TWO)
 
 
 def unready(cluster, names):

@@ -1,5 +1,7 @@
 """Reads from a replica that may be stale, and reports the outcome."""
 
+import asyncio
+
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import StoreError
 from kvnode.topology.ids import partition_of
@@ -14,6 +16,17 @@ async def read(cluster, via, document_id, level=1, *, sloppy=False):
     except StoreError as error:
         return _OUTCOMES.get(type(error), "unavailable")
     return "found"
+
+
+async def leased(cluster, document_id, *names):
+    """Request a document's read lease as its reads do, until these nodes serve it alone."""
+    partition, until_s = partition_of(document_id, cluster.ring.partitions), cluster.now_s() + 15
+    states = [cluster.nodes[name].serving.replica.states for name in names]
+    while [
+        s for s in states if not (s.has_read_lease(partition) and s.may_answer_alone(partition))
+    ]:
+        assert cluster.now_s() < until_s, f"no lease: {names}"
+        await asyncio.sleep(0.02)
 
 
 def answers_alone(cluster, name, document_id):

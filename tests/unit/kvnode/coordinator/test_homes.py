@@ -11,7 +11,7 @@ from kvnode.errors import HomeUnavailable, RejectedByRegion, Unavailable
 from kvnode.model.attributes import Home, StoredAttributes, encode_attributes
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.state.cluster_state import is_region_declared_gone
-from kvnode.topology.ids import id_from_idempotency_key, parse_document_id
+from kvnode.topology.ids import id_from_idempotency_key, parse_document_id, secret_id
 
 
 def states_with(counter):
@@ -68,7 +68,7 @@ def test_only_another_region_is_reported_as_an_unavailable_home():
     assert errors == [Unavailable, HomeUnavailable]
 
 
-def test_only_the_take_of_a_key_notifies_the_replicas_outside_its_home(monkeypatch):
+def test_take_of_any_document_but_no_secret_notifies_the_replicas_outside_its_home(monkeypatch):
     def electorate_of(*_, is_global):
         regions = "abc" if is_global else "a"
         voters = [RegionVoters(name, 1, (f"{name}1", f"{name}2"), 2) for name in regions]
@@ -77,5 +77,11 @@ def test_only_the_take_of_a_key_notifies_the_replicas_outside_its_home(monkeypat
     monkeypatch.setattr(homes, "electorate_of", electorate_of)
     keyed = id_from_idempotency_key(bytes(16), "", "key")
     plain = parse_document_id("019b76da-a800-7abc-9def-0123456789ab")
-    assert homes.replicas_to_notify(context_with(), keyed, "b") == ["a1", "a2", "c1", "c2"]
-    assert homes.replicas_to_notify(context_with(), plain, "b") == []
+    for document_id in (keyed, plain):
+        assert homes.replicas_to_notify(context_with(), document_id, "b") == [
+            "a1",
+            "a2",
+            "c1",
+            "c2",
+        ]
+    assert homes.replicas_to_notify(context_with(), secret_id(1, bytes(10)), "b") == []

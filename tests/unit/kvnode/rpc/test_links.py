@@ -36,7 +36,7 @@ class Peer:
             secret=SECRET,
             layouts=lambda: LAYOUTS,
             addresses={node: (node, 7) for node in NODES},
-            clock=SimpleNamespace(monotonic_s=loop.time),
+            clock=SimpleNamespace(monotonic_s=loop.time, monotonic_with_suspend_s=loop.time),
             entropy=SimpleNamespace(random_bytes=chance.randbytes, uniform=chance.uniform),
             on_request=lambda connection, _, message: loop.call_later(
                 self.waits_s, echo, connection, message

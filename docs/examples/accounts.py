@@ -23,6 +23,7 @@ class Accounts:
         # A returning person gets a new id, so that no earlier erasure concerns them.
         user = secrets.token_hex(16)
         try:
+            # Unlike a create, a put has one winner in all regions, so it needs them all.
             # The content is unique, so a repeat succeeds only if this call has the name.
             until_known(lambda: self.store.put(user, key=f"name/{name}", subjects=[user]))
         except stele.ObjectConflict:

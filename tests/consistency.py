@@ -1,4 +1,4 @@
-"""Runs the property tests of consistency and the model of one key: ``make consistency``.
+"""Runs the property tests of consistency and the exhaustive models: ``make consistency``.
 
 This module is also the pytest plugin that names each check as it passes, and sums them up. Its
 arguments are passed on to pytest.
@@ -50,9 +50,13 @@ PROPERTIES = {
 _TOPICS = {f"tests/unit/{file}": topic for topic, files in PROPERTIES.items() for file in files}
 _SCOPES = "Model of one key: every state of a scope"
 _ABLATIONS = "Model of one key: finds a removed safeguard"
+_LEASE_SCOPES = "Model of a lease: every state of a scope"
+_LEASE_ABLATIONS = "Model of a lease: finds a removed rule"
 _MODEL_TESTS = {
     "test_scope_has_only_accepted_losses_and_still_has_its_own": _SCOPES,
     "test_model_finds_the_fault_of_a_missing_safeguard": _ABLATIONS,
+    "test_lease_serves_no_deleted_document_and_can_be_regained": _LEASE_SCOPES,
+    "test_model_finds_the_fault_of_a_missing_lease_rule": _LEASE_ABLATIONS,
 }
 _OTHER = "Model of one key: other checks"
 
@@ -87,9 +91,9 @@ def _describe(node_id):
     file, name, *_ = node_id.split("::")
     function, _, case = name.removesuffix("]").partition("[")
     topic = _TOPICS.get(file) or _MODEL_TESTS.get(function, _OTHER)
-    if topic == _SCOPES:
+    if topic in (_SCOPES, _LEASE_SCOPES):
         name = f'the model keeps its promises in the scope "{case}"'
-    elif topic == _ABLATIONS:
+    elif topic in (_ABLATIONS, _LEASE_ABLATIONS):
         name = f"the model finds the planted bug: {case}"
     return topic, name.removeprefix("test_").replace("_", " ").replace("[", " [")
 
@@ -99,7 +103,8 @@ class _Reporter:
 
     def __init__(self, session):
         self._session, self._finished = session, 0
-        self._totals = {topic: Counter() for topic in (*PROPERTIES, _SCOPES, _ABLATIONS, _OTHER)}
+        topics = (*PROPERTIES, *_MODEL_TESTS.values(), _OTHER)
+        self._totals = {topic: Counter() for topic in topics}
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_report_teststatus(self, report):

@@ -14,10 +14,13 @@ replicas take by themselves, and ``cluster.py`` combines all steps into states.
 with the replicas. ``losses.py`` lists the faults that the manual admits. ``search.py`` visits the
 states, and ``ablations.py`` removes safeguards, whose faults the model must then find.
 
+The package ``leases`` is a separate model, of the read lease.
+
 What is modelled
 ----------------
 - Requests run one at a time, each through any node and on any majority. Only a replay has two
   steps, between which other requests may run.
+- A request names no level, unless its kind says so. The cluster's default is the safe level.
 - Every take is tried on the fast path, and on the ordinary one.
 - Every write stays *in flight* until the next purge, and may reach any replica at any time, twice
   or never. That stands for delays, hints, duplicates and the outbox.

@@ -4,7 +4,6 @@ import argparse
 import sys
 import time
 
-from tests.model.losses import Loss
 from tests.model.scopes import SCOPES
 from tests.model.search import Search
 
@@ -21,7 +20,7 @@ def main():
         search = Search(SCOPES[name]).run()
         print(f"{name}: {search.state_count:,} states, {time.process_time() - started_s:.1f} CPU s")
         for fault in search.faults:
-            if isinstance(fault, Loss):
+            if fault in SCOPES[name].accepted_losses:
                 print("accepted:", search.trace(fault) if arguments.traces else fault, flush=True)
             else:
                 print("FAULT:", search.trace(fault), flush=True)

@@ -4,7 +4,7 @@ from functools import partial
 from unittest.mock import patch
 
 from kvnode.coordinator import fast_take
-from kvnode.store import STRICT_MAJORITY_WRITE
+from kvnode.store import STRICT_MAJORITY_WRITE, UniformWriteResults
 
 
 async def take_in_batch(context, writes, entropy, queued, written):
@@ -22,7 +22,8 @@ async def take_in_batch(context, writes, entropy, queued, written):
 class _LocalWrite:
     """Stands for the ``Write`` of a batch, whose peers get the tombstone with CONSUME_ALL.
 
-    It needs no hints and no outbox, because every write of the model stays in flight.
+    It needs no hints and no outbox, because every write of the model stays in flight. It ends
+    no leases either, which have their own model.
     """
 
     def __init__(self, written, context, records, plan, *_):
@@ -32,4 +33,7 @@ class _LocalWrite:
     def start(self, *, already_sent):
         assert already_sent
         self._written.extend(record for _, record in self.records)
-        self._replica.merge_all([tuple(self.records.flat)], self.results.set_result)
+        results = UniformWriteResults(self.records, 1, 1, 1)
+        self._replica.merge_all(
+            [tuple(self.records.flat)], lambda _: self.results.set_result(results)
+        )

@@ -2,14 +2,16 @@
 
 from functools import cache
 
+from tests.model.promises import EVERYWHERE
 from tests.model.replicas import combine, decode, value_of
-from tests.model.requests import LONE_TAKE, READ, WEAK_PUT, Action, Result, Value
+from tests.model.requests import LONE_TAKE, READ, WEAK_PUT, WEAK_READ, Action, Result, Value
 
 DIVERGED = "the replicas stay different"
 LOST = "a value is lost"
 MISSED = "a majority misses a value"
 DENIED_BY_TAKE = "a take reports a live value as deleted"
 DENIED_BY_READ = "a read at level one reports a live value as deleted"
+DENIED_BY_SAFE_READ = "a safe read reports a live value as deleted"
 SURVIVED = "a deleted value lives"
 READ_AFTER_DELETE = "a read of all replicas returns a deleted value"
 UNREPAIRED = "a deleted value outlasts complete repairs by all other replicas"
@@ -90,13 +92,16 @@ class Checks:
         ):
             yield DENIED_BY_TAKE
         for via, reached in cluster.placements(READ, len(cells)):
-            if cluster.scope.regions[via] != kept.region or values[via] == kept.name:
+            is_promised = kept.region in (EVERYWHERE, cluster.scope.regions[via])
+            if not is_promised or values[via] == kept.name:
                 continue
             if self._value_in(tuple(cells[at] for at in reached), now_ms) != kept.name:
                 if not kept.excuse:
                     yield MISSED
-            elif values[via] is None and self._is_denied(READ, cells, via, reached, now_ms):
-                yield DENIED_BY_READ
+            elif values[via] is None:
+                for kind, fault in ((WEAK_READ, DENIED_BY_READ), (READ, DENIED_BY_SAFE_READ)):
+                    if self._is_denied(kind, cells, via, reached, now_ms):
+                        yield fault
 
     def _is_denied(self, kind, cells, via, reached, now_ms):
         view, coordinator, _ = self._cluster.view_of(cells, via, reached)

@@ -31,13 +31,13 @@ class Loss(Enum):
     )
     REMOTE_DELETE = (
         "a delete removes a value that another region accepts before the delete arrives",
-        "regions",
+        "regions-one",
         "A region that has received neither the document nor the delete accepts a `PUT`, and the "
         "delete then removes that document too.",
     )
     HOME_TAKE = (
         "a take at home removes a value that a cut-off region accepts",
-        "homes",
+        "homes-one",
         "A take at [home](../regions.md#home-regions) has this limit only in a region "
         "that is down or cut off",
     )
@@ -53,7 +53,7 @@ class Loss(Enum):
     )
     DELAYED_PURGE = (
         "a value is lost to a delete whose purge is overdue",
-        "regions",
+        "regions-one",
         "This holds until the tombstone is purged, even after its retention or the deleted "
         "document's TTL.",
     )
@@ -70,12 +70,12 @@ class Loss(Enum):
     )
     ERASED_WITH_RIVAL = (
         "the erasure of a document removes its later rival",
-        "regions-order",
+        "regions-order-one",
         "If two creates of a key conflict, erasing the subject of one may erase both.",
     )
     DELETED_WITH_RIVAL = (
         "a delete of one generation removes the earlier rival of its document",
-        "regions-release",
+        "regions-release-one",
         "If you delete the later document before it has lost, the earlier one goes with it.",
     )
 
@@ -93,7 +93,7 @@ class Loss(Enum):
     )
     HIDDEN_BY_RIVAL = (
         "a delete of one generation finds only a later rival, and misses its own document",
-        "regions-release",
+        "regions-release-one",
         "in the region that has only the later one, you get 204, but the earlier one arrives and "
         "stays.",
     )
@@ -105,6 +105,9 @@ class Loss(Enum):
         return self.what
 
 
+#: The only losses of requests at the safe level. Each needs a request with an unknown outcome, and
+#: strict quorums have it too.
+SAFE_LEVEL_LOSSES = (Loss.FAILED_DELETE, Loss.FAILED_TAKE)
 _RANKS = {loss: rank for rank, loss in enumerate([*Loss, None])}
 
 

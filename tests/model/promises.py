@@ -11,7 +11,7 @@ from tests.model.losses import Loss, first_of
 from tests.model.requests import Reach
 from tests.model.timeline import TTL_MS
 
-#: Stands for the region of a tombstone that a majority in every region has.
+#: Stands for the region of a record that a majority in every region has.
 EVERYWHERE = "*"
 
 
@@ -22,7 +22,7 @@ class Document(NamedTuple):
     expires_ms: float
     #: Whether only one replica had to store it.
     is_weak: bool
-    #: Whether it follows an earlier document, and whether all regions have elected it as such.
+    #: Whether it follows an earlier document, and whether all regions have elected it.
     is_reuse: bool
     is_global: bool
     is_misdated: bool
@@ -80,7 +80,7 @@ class Promises(NamedTuple):
         return Promises(self.kept, self.gone, order_ms=self.order_ms)
 
     def after_create(self, kind, value, region, now_ms, *, is_reuse, has_regions):
-        is_global = is_reuse and kind.reach is Reach.EVERYWHERE
+        is_global = (is_reuse or kind.is_safe) and kind.reach is Reach.EVERYWHERE
         expires_ms = now_ms + TTL_MS if value.has_ttl else inf
         new = Document(value.name, expires_ms, kind.is_weak, is_reuse, is_global, kind.is_misdated)
         excuse = first_of(self._excuses_of(new, region, now_ms, has_regions=has_regions))
@@ -89,7 +89,8 @@ class Promises(NamedTuple):
             old._replace(excuse=first_of([old.excuse, self._excuse_of_earlier(old, new)]))
             for old in self.kept
         }
-        kept.add(Kept(new.name, expires_ms, None if new.is_weak else region, excuse))
+        where = EVERYWHERE if kind.is_safe else region
+        kept.add(Kept(new.name, expires_ms, None if new.is_weak else where, excuse))
         return self._replace(
             kept=frozenset(kept),
             documents=self.documents | {new},
@@ -99,14 +100,16 @@ class Promises(NamedTuple):
     def _excuses_of(self, new, region, now_ms, *, has_regions):
         """Yield the limits by which a new document may be lost to what has happened before."""
         for old in self.documents:
-            if now_ms < old.expires_ms and (old.is_weak or not new.is_global):
+            # A rival may have lost on a majority, and then reappear once its winner has expired.
+            may_be_missed = old.is_weak or (old.is_rival and not new.is_reuse)
+            if now_ms < old.expires_ms and (may_be_missed or not new.is_global):
                 yield Loss.RIVAL
             if new.is_regional_reuse or old.is_regional_reuse:
                 yield Loss.REGIONAL_REUSE
         for removal in self.removals:
             is_in_reach = removal.region in (region, EVERYWHERE) or new.is_global
             if new.is_weak or removal.region is None or not is_in_reach:
-                if now_ms >= removal.purge_at_ms:
+                if now_ms >= removal.purge_at_ms and (new.is_weak or not new.is_global):
                     yield Loss.DELAYED_PURGE
                 else:
                     yield Loss.CREATE_MISSED_DELETE if new.is_weak else removal.excuse
@@ -166,7 +169,8 @@ class Promises(NamedTuple):
 
     def after_release_without_write(self, name, *, has_regions):
         """Return the promises after a limited delete has reported its value as gone already."""
-        excuse = Loss.HIDDEN_BY_RIVAL if has_regions and len(self.documents) > 1 else None
+        may_conflict = has_regions and not all(one.is_global for one in self.documents)
+        excuse = Loss.HIDDEN_BY_RIVAL if may_conflict and len(self.documents) > 1 else None
         ended = {one for one in self.documents if one.name == name}
         return self._replace(
             kept=frozenset(one for one in self.kept if one.name != name),

@@ -7,7 +7,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from docservice.consistency import DEFAULT_CONSISTENCY, Quorums
+from docservice.consistency import (
+    DEFAULT_CONSISTENCY,
+    Quorums,
+    consistency_to_quorums,
+    majority_if_safe,
+)
 from docservice.creation import NewDocument
 from docservice.operations.deletes import Deletion
 from docservice.operations.documents import DocumentService
@@ -16,7 +21,7 @@ from docservice.sessions.session import Session
 from kvnode.errors import StoreError
 from kvnode.model.attributes import Attributes
 from kvnode.runtime.work import await_callback_result
-from kvnode.store import STRICT_MAJORITY_WRITE, ReadOptions, WriteOptions
+from kvnode.store import ReadOptions, WriteOptions
 from tests.model.replays import plan_replay
 from tests.model.replicas import ID, KEY, SUBJECT, Node, encode
 from tests.model.store import ENTROPY, ModelStore
@@ -77,9 +82,19 @@ class Kind(NamedTuple):
     loses_writes: bool = False
     #: Whether a clock that is far ahead dates its document.
     is_misdated: bool = False
+    #: Whether the cluster's default level is "one", so that a put elects only a reuse everywhere.
+    has_default_of_one: bool = False
+
+    @property
+    def is_safe(self):
+        """Whether it has the safe level."""
+        return not (self.is_weak or self.has_default_of_one or self == REGIONAL_PUT)
 
 
 PUT = Kind("put", Action.PUT, Reach.EVERYWHERE)
+PUT_AT_ONE = PUT._replace(name="put with a default level of one", has_default_of_one=True)
+#: Only for one region, because creates of one key may conflict between regions.
+CREATE = Kind("create", Action.CREATE, Reach.EVERYWHERE)
 REGIONAL_PUT = Kind("put at a regional level", Action.PUT, Reach.REGION)
 WEAK_CREATE = Kind("create at W=1", Action.CREATE, Reach.ITSELF, is_weak=True)
 MISDATED_CREATE = WEAK_CREATE._replace(name="create by a fast clock", is_misdated=True)
@@ -99,7 +114,8 @@ FINISH_REPLAY = Kind("the replay finishes", Action.FINISH_REPLAY, Reach.EVERYWHE
 #: These only observe a state (``checks``).
 LONE_TAKE = Kind("take on one replica", Action.TAKE, Reach.ITSELF)
 WEAK_PUT = Kind("put at level one", Action.PUT, Reach.REGION, is_weak=True)
-READ = Kind("read at level one", Action.READ, Reach.REGION)
+READ = Kind("read", Action.READ, Reach.REGION)
+WEAK_READ = READ._replace(name="read at level one", is_weak=True)
 
 
 class Value(NamedTuple):
@@ -139,6 +155,9 @@ class Requests:
         )
         self._keys = KeyService(self._documents)
         self._default = object_quorums(settings)
+        self._safe = consistency_to_quorums(settings.replication)
+        at_one = replace(settings.replication, default_level="one")
+        self._default_of_one = object_quorums(replace(settings, replication=at_one))
         self._regional = object_quorums(settings, _REGIONAL_LEVEL)
         self._weak = object_quorums(settings, _LEVEL_ONE)
         self.run = cache(self.run)
@@ -197,15 +216,19 @@ class Requests:
         match kind.action:
             case Action.PUT if kind.is_weak:
                 return self._keys.put(self._new_document(argument), self._weak, *how)
+            case Action.PUT if kind.has_default_of_one:
+                return self._keys.put(self._new_document(argument), self._default_of_one, *how)
             case Action.PUT:
                 quorums = self._regional if kind.reach is Reach.REGION else self._default
                 return self._keys.put(self._new_document(argument), quorums, *how)
             case Action.CREATE | Action.RESEND:
                 new = self._new_document(argument)
-                create = partial(self._documents.create, new, _WRITE_ONE, *how, dict)
+                elected = majority_if_safe(self._safe.write, self._documents.copies)
+                options = _WRITE_ONE if kind.is_weak else elected
+                create = partial(self._documents.create, new, options, *how, dict)
                 return await_callback_result(create)
             case Action.DELETE | Action.RELEASE:
-                quorums = Quorums(_READ_ONE, _WRITE_ONE if kind.is_weak else STRICT_MAJORITY_WRITE)
+                quorums = Quorums(_READ_ONE, _WRITE_ONE) if kind.is_weak else self._safe
                 wanted = Deletion(ID, quorums, *how)
                 if kind.action is Action.RELEASE:
                     wanted = replace(
@@ -214,7 +237,7 @@ class Requests:
                 return self._documents.delete(wanted)
             case Action.TAKE:
                 return self._keys.take(KEY, *how)
-        return self._keys.get(KEY, self._default, *how)
+        return self._keys.get(KEY, self._weak if kind.is_weak else self._default, *how)
 
     def _new_document(self, value):
         ttl_s = TTL_MS // 1000 if value.has_ttl else None

@@ -9,8 +9,10 @@ from kvnode.topology.settings import (
     NodeSettings,
     ReplicationSettings,
 )
+from tests.model.losses import SAFE_LEVEL_LOSSES, Loss
 from tests.model.replicas import CLUSTER_ID
 from tests.model.requests import (
+    CREATE,
     DELETE,
     ERASE,
     FAILING_DELETE,
@@ -19,6 +21,7 @@ from tests.model.requests import (
     HOME_TAKE,
     MISDATED_CREATE,
     PUT,
+    PUT_AT_ONE,
     REGIONAL_PUT,
     RELEASE,
     RESEND,
@@ -49,6 +52,20 @@ class Scope(NamedTuple):
     home: str | None = None
     #: Whether a replica leaves, and may miss a purge.
     has_absence: bool = False
+
+    @property
+    def is_safe(self):
+        """Whether all its requests have the safe level."""
+        return all(kind.is_safe for turn in self.turns for kind in turn)
+
+    @property
+    def accepted_losses(self):
+        return SAFE_LEVEL_LOSSES if self.is_safe else tuple(Loss)
+
+    def with_default_of_one(self):
+        """Return the same scope for a cluster in which the first puts of a key may conflict."""
+        turns = [[PUT_AT_ONE if kind is PUT else kind for kind in turn] for turn in self.turns]
+        return self._replace(turns=turns)
 
     @property
     def settings(self):
@@ -82,6 +99,7 @@ SCOPES = {
     "majority": Scope(ONE_REGION, [_USUAL] * 4, 3),
     "majority-reuse": Scope(ONE_REGION, [_USUAL] * 3, 3, reuses_deleted_keys=True),
     "majority-erase": Scope(ONE_REGION, _TAKES_AND_ERASURE, 3, NEVER, reuses_deleted_keys=True),
+    "creates": Scope(ONE_REGION, [[CREATE, PUT, DELETE]] * 3, 2),
     "release": Scope(ONE_REGION, _RELEASES, 2, ALWAYS),
     "release-reuse": Scope(ONE_REGION, _RELEASES, 2, ALWAYS, reuses_deleted_keys=True),
     "failures": Scope(ONE_REGION, [[PUT, FAILING_TAKE, FAILING_DELETE]] * 3, 2),
@@ -104,5 +122,10 @@ SCOPES = {
     "absent-erase": Scope(
         ONE_REGION, _TAKES_AND_ERASURE, 3, NEVER, reuses_deleted_keys=True, has_absence=True
     ),
-    "clock": Scope(TWO_REGIONS, [[MISDATED_CREATE, PUT, DELETE]] * 3, 1, NEVER),
+    "clock": Scope(TWO_REGIONS, [[MISDATED_CREATE, PUT_AT_ONE, DELETE]] * 3, 1, NEVER),
+}
+SCOPES |= {
+    f"{name}-one": scope.with_default_of_one()
+    for name, scope in SCOPES.items()
+    if scope.regions == TWO_REGIONS and scope.is_safe
 }

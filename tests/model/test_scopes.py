@@ -18,7 +18,8 @@ _QUICK = ("clock", "unread")
 def test_scope_has_only_accepted_losses_and_still_has_its_own(name, record_property):
     search = Search(SCOPES[name]).run()
     record_property("states", search.state_count)
-    traces = [search.trace(fault) for fault in search.faults if not isinstance(fault, Loss)]
+    accepted = SCOPES[name].accepted_losses
+    traces = [search.trace(fault) for fault in search.faults if fault not in accepted]
     assert not traces, "\n".join(traces)
     outdated = [loss for loss in Loss if loss.scope == name and loss not in search.faults]
     assert not outdated, "remove these losses from the list, and their limits from the manual"

@@ -85,7 +85,7 @@ def _run_demo(directory: Path, file: Path | None, stack: ExitStack) -> bool:
     stack.enter_context(closing(cluster))
     say("starting regions a and b, each with three nodes in three zones")
     cluster.start_all()
-    target = cluster.target()
+    target = msgspec.structs.replace(cluster.target(), has_safe_level=True, has_three_nodes=True)
     if reason := missing(ENVOY):
         say(f"{reason}: clients connect to the nodes directly")
     else:

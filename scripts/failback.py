@@ -61,7 +61,8 @@ class _Clients:
         return status, text
 
     async def put(self, key: str, value: str) -> None:
-        if (await self._send("PUT", key, value))[0] in (200, 201):
+        # A put that names no level needs every region, and so could not join the backlog.
+        if (await self._send("PUT", f"{key}?consistency=quorum", value))[0] in (200, 201):
             self.values.setdefault(key, []).append(value)
 
     async def erase(self, key: str) -> None:

@@ -1,7 +1,7 @@
 """Injects random faults into a local cluster under load, and verifies it: ``make chaos``.
 
-Destructive faults hit one node at a time, and if the plan has any, clients use quorums. Every
-acknowledged write must therefore survive, and all replicas must be equal at the end. With an odd
+The clients name no level, and destructive faults hit one node at a time. Every acknowledged
+write must therefore survive, and all replicas must be equal at the end. With an odd
 seed, the cluster reuses deleted keys. Every second pair of seeds turns the access log on. A
 backup follows the cluster, and must match it at the end.
 
@@ -24,7 +24,7 @@ import typer
 
 from kvnode.config.secret import read_secret
 from kvnode.topology.ids import derive_tenant_id_xor_mask, id_from_idempotency_key
-from scripts.chaos.plan import DESTRUCTIVE, BadPlan, as_text, parse, parse_kinds, random_plan
+from scripts.chaos.plan import BadPlan, as_text, parse, parse_kinds, random_plan
 from scripts.chaos.runner import RECOVERY_TIMEOUT_S, PlanRunner
 from scripts.chaos.story import print_faults, print_guarantees, print_stalls
 from scripts.command import run
@@ -69,6 +69,7 @@ interval_s = 0.5
 _AWAY_S: Final = _RETENTION_S + 7.0
 _PLANS: Final = Path("chaos")
 _REGIONS: Final = "abc"
+_COPIES: Final = 3
 _SEEDS: Final = 1_000_000
 #: The size of the disk for the "fill" fault.
 _SMALL_DISK_BYTES: Final = 320 << 20
@@ -147,9 +148,10 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
                 plan = [fault for fault in plan if fault.kind not in SICK_DISKS]
         cluster.start_all()
         say(f"{len(cluster.nodes)} nodes are up")
-        # Consistency "one" is safe as long as no fault destroys a replica.
-        level = "quorum" if any(fault.kind in DESTRUCTIVE for fault in plan) else "one"
-        target = msgspec.structs.replace(cluster.target(_TENANTS), consistency=level)
+        has_three_nodes = all(len(nodes) == _COPIES for nodes in cluster.regions.values())
+        target = msgspec.structs.replace(
+            cluster.target(_TENANTS), has_safe_level=True, has_three_nodes=has_three_nodes
+        )
         runner = PlanRunner(cluster, sickness)
         check_backup = stack.enter_context(running_follower(cluster))
         load = stack.enter_context(running_load(target, save_in=cluster.directory))

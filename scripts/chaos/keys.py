@@ -187,7 +187,7 @@ def _print_costs(samples: Samples) -> None:
 def _run(cluster: ProxiedCluster, keys: int, rounds: int, seed: int) -> bool:
     cluster.start_all()
     urls = {region: [url] for region, url in region_urls(cluster.settings).items()}
-    target = replace(cluster.target(), http=urls, load_balancer=True)
+    target = replace(cluster.target(), http=urls, load_balancer=True, has_safe_level=True)
     with (
         running_balancer(ENVOY, cluster.settings, cluster.directory),
         idle_load(target, save_in=cluster.directory) as load,

@@ -34,7 +34,7 @@ class Injected(NamedTuple):
         nodes = self.fault.nodes if self.fault.stops_processes else ()
         # A node may find a flipped bit at any later time, and then restarts with an empty disk.
         until_s = self.until_s + _FOR_GOOD_S if self.fault.kind is Kind.DAMAGE else self.until_s
-        return Disruption(self.from_s, until_s, nodes)
+        return Disruption(self.from_s, until_s, nodes, self.fault.kind in (Kind.WIPE, Kind.DAMAGE))
 
     def overlaps(self, request: Operation) -> bool:
         return request.started_s < self.until_s and self.from_s < request.ended_s

@@ -61,7 +61,7 @@ def print_stalls(stalls: Sequence[Disruption], history: Sequence[Operation]) -> 
         total_s = sum(stall.until_s - stall.from_s for stall in met)
         print_raw(
             f"\nThis machine stalled the proxies for {total_s:.1f} s in all. Each stall counts as\n"
-            f"a network fault, so it allows stale reads until {RECOVERY_S:g} s after its end."
+            f"a network fault, so it allows stale reads at level one for {RECOVERY_S:g} s more."
         )
 
 

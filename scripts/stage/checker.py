@@ -19,12 +19,15 @@ Rules
 6. A secret is judged like any document. Its withdrawal is a take that returns nothing. A query of
    its status is a read without content, which finds the secret absent unless that is "waiting".
 7. A rule yields every operation that could have broken it, so that the report can count them.
+8. A request at the safe level is judged like one at a strict quorum, whatever the faults. A safe
+   read differs in two ways, because one replica may serve it. It stores nothing, so it binds no
+   later request. And only the leases of a write's own region are sure to have ended.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from itertools import combinations, islice
+from itertools import combinations, filterfalse, islice
 from math import inf
 from typing import Final, NamedTuple
 
@@ -121,6 +124,13 @@ class DocumentHistory:
     def is_elected_in(self, region: str, value: str) -> bool:
         """Whether a value's election is known to have included a region."""
         return any(_reaches(create, region) for create in self.creates_of(value)[:1])
+
+    def may_be_destroyed(self, create: Operation) -> bool:
+        """Whether a create has reported a single copy, and a fault may have destroyed that."""
+        return create.has_single_copy and any(
+            fault.destroys_disk and fault.until_s > create.started_s
+            for fault in self._disruptions or ()
+        )
 
     def may_have_ended(self, value: str, by_s: float) -> bool:
         """Whether a value may have been removed, or may have expired, by the given time."""
@@ -248,6 +258,12 @@ class DocumentHistory:
             return False
         if request.session and request.session == earlier.session:
             return request.ended_s < earlier.started_s + self.target.retention_s
+        if earlier.is_safe and earlier.effect is Effect.READ:
+            return False
+        if request.is_safe and request.effect is Effect.READ and request.value:
+            is_here = earlier.region == request.region and not earlier.may_have_failed_over
+            if not is_here:
+                return False
         # An election reads a majority, even if its create is then stored on fallback nodes.
         reads_majority = request.quorum is not Quorum.WEAK or request.is_put
         is_strict = reads_majority and earlier.quorum is not Quorum.WEAK
@@ -309,7 +325,7 @@ def writes_survive(history: DocumentHistory) -> Checks:
     This also finds a delete or take that took effect although its response denied that, and a race
     of takes that everyone lost.
     """
-    acknowledged = _succeeded(history.creates)
+    acknowledged = [*filterfalse(history.may_be_destroyed, _succeeded(history.creates))]
     problem = "missed an acknowledged create that no request admits to have removed"
     for read in history.reads:
         if any(
@@ -331,7 +347,8 @@ def removals_last(history: DocumentHistory) -> Checks:
 def removals_are_visible(history: DocumentHistory) -> Checks:
     """A read needs no quorum and no session to see a removal, even if a replica is slow."""
     for read in history.reads:
-        if read.quorum is not Quorum.WEAK or read.session or read.is_final:
+        has_quorum = read.quorum is not Quorum.WEAK and not read.is_safe
+        if has_quorum or read.session or read.is_final:
             continue
         if read.value and history.is_visibly_removed_for(read, read.value):
             yield read, "returned removed content, although no fault allows a stale read"
@@ -583,7 +600,7 @@ def free_keys_can_be_set(history: DocumentHistory) -> Checks:
 #: Each rule, with the guarantee that it checks.
 RULES: Final[Mapping[Rule, str]] = {
     writes_survive: "An acknowledged create is not lost",
-    removals_last: "A delete holds for quorum reads, sessions, and in the end",
+    removals_last: "A delete holds for default and quorum reads, and sessions",
     removals_are_visible: "A delete is visible at any level, despite one faulty node",
     takes_have_one_winner: "A document or secret is taken at most once",
     content_is_intact: "A read returns exactly what its own tenant wrote",

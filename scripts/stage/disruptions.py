@@ -25,6 +25,8 @@ class Disruption(NamedTuple):
     until_s: float
     #: The nodes whose process or disk was faulty. Empty for a fault of the network.
     nodes: tuple[str, ...] = ()
+    #: Whether those nodes may have lost their records.
+    destroys_disk: bool = False
 
     def counts_during(self, from_s: float, until_s: float) -> bool:
         return self.from_s < until_s and from_s < self.until_s + RECOVERY_S

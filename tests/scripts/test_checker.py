@@ -10,7 +10,7 @@ from scripts.exemptions import Exemptions
 from scripts.stage import checker
 from scripts.stage.disruptions import RECOVERY_S, Disruption
 from scripts.stage.report import print_kinds
-from scripts.stage.workload.kinds import expected_of
+from scripts.stage.workload.kinds import KINDS, expected_of
 from tests.scripts.histories import (
     EVERYWHERE,
     GONE,
@@ -301,7 +301,7 @@ AFTER_DELETE, AFTER_WEAK_DELETE = [X, delete(), 20, STALE], [X, WEAK_DELETE, 20,
         (AFTER_DELETE, [Disruption(0, 5, ("a1", "a2", "a3"))]),
     ],
 )
-def test_default_read_must_see_a_removal_despite_one_faulty_node(steps, faults):
+def test_read_at_level_one_must_see_a_removal_despite_one_faulty_node(steps, faults):
     assert broken_rules(*steps, faults=faults) == {checker.removals_are_visible.__name__}
 
 
@@ -320,10 +320,64 @@ def test_default_read_must_see_a_removal_despite_one_faulty_node(steps, faults):
         ([OF_ANNA, forget(), STALE], []),
     ],
 )
-def test_default_read_may_be_stale_where_the_manual_says_so(steps, faults):
+def test_read_at_level_one_may_be_stale_where_the_manual_says_so(steps, faults):
     judgement = judge(*steps, faults=faults)
     assert broken_rules(*steps, faults=faults) == set()
     assert judgement.checked[checker.removals_are_visible.__name__] == 0
+
+
+safe_read = partial(read, is_safe=True)
+CUT = [Disruption(0, 30)]
+
+
+@pytest.mark.parametrize(
+    ("steps", "rule"),
+    [
+        ([X, delete(is_safe=True), safe_read(OK, "x")], checker.removals_last),
+        ([X, take(OK, "x", quorum=EVERYWHERE), safe_read(OK, "x")], checker.removals_last),
+        ([X, safe_read(NOT_FOUND)], checker.writes_survive),
+        ([GLOBAL_Z, safe_read(NO_VALUE, region="b")], checker.writes_survive),
+        ([GLOBAL_Z, put(OK, "y", quorum=EVERYWHERE, region="b")], checker.keys_have_one_value),
+    ],
+)
+def test_no_fault_excuses_a_request_at_the_safe_level(steps, rule):
+    assert rule.__name__ in broken_rules(*steps, faults=CUT)
+
+
+@pytest.mark.parametrize("where", [{"region": "b"}, {"may_have_failed_over": True}])
+def test_safe_read_must_see_only_the_removals_of_its_own_region(where):
+    steps = X, take(OK, "x", quorum=EVERYWHERE, **where)
+    assert broken_rules(*steps, safe_read(OK, "x"), faults=CUT) == set()
+    assert broken_rules(*steps, read(OK, "x"), faults=CUT) == {checker.removals_last.__name__}
+
+
+def test_safe_read_is_judged_like_one_at_level_one_after_a_weak_delete():
+    steps = X, WEAK_DELETE, safe_read(OK, "x")
+    assert broken_rules(*steps, faults=[]) == {checker.removals_are_visible.__name__}
+
+
+def test_value_that_only_a_safe_read_has_returned_may_be_missed_by_a_delete():
+    before = REUSE, X, delete(), put(UNKNOWN, "y")
+    after = delete(), read(OK, "y")
+    assert broken_rules(*before, safe_read(OK, "y"), *after) == set()
+    assert broken_rules(*before, read(OK, "y"), *after) == {checker.removals_last.__name__}
+
+
+@pytest.mark.parametrize("destroys_disk", [False, True])
+@pytest.mark.parametrize("has_single_copy", [False, True])
+def test_create_may_be_lost_only_with_the_disk_of_its_single_copy(has_single_copy, destroys_disk):
+    steps = create(OK, "x", quorum=WEAK, has_single_copy=has_single_copy), final(read(NO_VALUE))
+    broken = broken_rules(*steps, faults=[Disruption(0.95, 1, ("a1",), destroys_disk)])
+    assert (checker.writes_survive.__name__ in broken) != (has_single_copy and destroys_disk)
+
+
+def test_requests_that_name_no_level_are_judged_as_quorums_at_the_safe_level():
+    target = msgspec.structs.replace(TARGET, has_safe_level=True)
+    weak = {kind.name for kind in KINDS if kind.quorum_on(target) is WEAK}
+    assert weak == {"client create", "bulk create", "GET by id, one", "erase a subject"}
+    http_puts = [kind for kind in KINDS if kind.is_put and not kind.needs.redis]
+    assert {kind.quorum_on(target) for kind in http_puts} == {EVERYWHERE}
+    assert not any(kind.is_safe_on(TARGET) for kind in KINDS)
 
 
 def test_rule_counts_only_the_operations_that_could_have_broken_it():

@@ -81,7 +81,7 @@ async def cycle_keys(
     async def send(choices: list[Kind], document: Document, turn: int) -> Operation:
         kind, region = choices[turn % len(choices)], regions[turn // len(choices) % len(regions)]
         # Puts of one key in different regions may both succeed, unless one reaches all regions.
-        if kind.is_put and kind.quorum is not Quorum.EVERY_REGION:
+        if kind.is_put and kind.quorum_on(requests.target) is not Quorum.EVERY_REGION:
             region = document.region
         call = Call(document, _new_content() if kind.is_put else Content())
         return (await requests.send(kind, [call], region, kinds.RACING))[0]

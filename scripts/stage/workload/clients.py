@@ -32,7 +32,7 @@ _SECRET_TTL_S: Final = 3600
 _RECENT_SECRETS_MAX: Final = 100
 #: A witness removes a document once this many newer ones exist, so that a slow replica has it too.
 _WITNESS_BACKLOG: Final = 8
-#: How many reads follow each of its removals. Each goes to a random node.
+#: How many reads of each level follow each of its removals. Each goes to a random node.
 _WITNESS_READS: Final = 3
 _BULK_SIZE: Final = 4
 _DOCUMENTS_PER_PERSON: Final = 3
@@ -100,7 +100,7 @@ class Clients:
         self._recent_by_id.append(document)
 
     async def _witness_removal(self, region: str) -> None:
-        """Remove a document, and at once read it at the default level, without a session."""
+        """Remove a document, and at once read it at the default level and at level one."""
         requests, backlog = self._requests, self._witnessed[region]
         document = self._new_document(region, has_key=False)
         await requests.send(kinds.CLIENT_CREATE, [Call(document, self._new_content())], region)
@@ -110,8 +110,8 @@ class Clients:
             calls = [Call(backlog.popleft())]
             effect = random.choice((Effect.DELETE, Effect.ERASE, Effect.TAKE))
             await requests.send(self._choose_kind(calls[0].document, effect), calls, region)
-            reads = (requests.send(kinds.GET_BY_ID, calls, region) for _ in range(_WITNESS_READS))
-            await asyncio.gather(*reads)
+            reads = (kinds.GET_BY_ID, kinds.GET_AT_ONE) * _WITNESS_READS
+            await asyncio.gather(*(requests.send(kind, calls, region) for kind in reads))
 
     async def _create(self, region: str) -> None:
         """Create a document, possibly in a race, and let another tenant try to reach it."""
@@ -259,7 +259,7 @@ class Clients:
         kind, region = self._choose_kind(document, effect), random.choice(self._regions)
         content = self._new_content() if effect is Effect.CREATE else Content()
         # Creates of one key in different regions may both succeed, unless one reaches all regions.
-        if effect is Effect.CREATE and kind.quorum is not Quorum.EVERY_REGION:
+        if effect is Effect.CREATE and kind.quorum_on(self._target) is not Quorum.EVERY_REGION:
             region = document.region
         await self._requests.send(kind, [Call(document, content)], region, *traits)
 

@@ -93,6 +93,12 @@ class Operation(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     ended_s: float
     result: Result
     quorum: Quorum = Quorum.WEAK
+    #: Whether it has the safe level, and is judged like a quorum for that reason.
+    is_safe: bool = False
+    #: Whether the Python client may have sent it to another region than ``region``.
+    may_have_failed_over: bool = False
+    #: Whether a create's response has reported that only one node has the document.
+    has_single_copy: bool = False
     #: The ``value_of`` the content that a create sent, or that a response returned.
     value: str = ""
     #: The media type of that content. None if the protocol has no media types.

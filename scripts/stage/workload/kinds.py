@@ -76,6 +76,7 @@ class Reply(NamedTuple):
     detail: str = ""
     status: str = ""
     secret: Secret | None = None
+    has_single_copy: bool = False
 
 
 #: Sends one request, and returns a reply for each call. May raise NotSent or NoResponse.
@@ -99,6 +100,22 @@ class Kind(msgspec.Struct, frozen=True):
     #: Whether a create fails even if its key already has the same content.
     is_exclusive: bool = False
     is_withdrawal: bool = False
+    #: The quorum that it must match at the safe level. None if it names a level, or has none.
+    safe_quorum: Quorum | None = None
+    #: Whether the Python client sends it, which does not report the region that has served it.
+    uses_client: bool = False
+
+    def may_fail_over(self, target: Target) -> bool:
+        return self.uses_client and len(target.http) > 1
+
+    def is_safe_on(self, target: Target) -> bool:
+        """Return whether the request has the safe level, in a region that is known."""
+        names_level = self.uses_client and target.consistency is not None
+        is_default = self.safe_quorum is not None and not names_level
+        return is_default and target.has_safe_level and not self.may_fail_over(target)
+
+    def quorum_on(self, target: Target) -> Quorum:
+        return self.safe_quorum if self.safe_quorum and self.is_safe_on(target) else self.quorum
 
     def can_address(self, document: Document) -> bool:
         if self.needs.subjects:
@@ -154,7 +171,8 @@ def _http_reply(response: Response, data: bytes | None = None, media_type: str =
         problem = json.loads(response.body) if is_problem else {}
         detail = f"{status} {problem.get('detail', response.body[:200])}"
         reply = _failure(status, problem.get("code", ""), problem.get("outcome", ""), detail)
-    return reply._replace(region=headers.get("Stele-Region", ""))
+    has_single_copy = "Stele-Single-Copy" in headers
+    return reply._replace(region=headers.get("Stele-Region", ""), has_single_copy=has_single_copy)
 
 
 def _json_fields(content: Content) -> dict[str, Any]:
@@ -380,7 +398,8 @@ _EACH_QUORUM: Final = "consistency=each_quorum&sloppy=false"
 _REDIS: Final = Needs(redis=True)
 _SUBJECTS: Final = Needs(subjects=True)
 _keyed = partial(Kind, by_key=True)
-_retried = partial(Kind, is_retried=True)
+_retried = partial(Kind, is_retried=True, uses_client=True)
+_safe = partial(Kind, safe_quorum=_REGION, needs=Needs(safe_level=True))
 _put = partial(Kind, by_key=True, is_put=True)
 # Every request about a secret reaches a majority in its home, whichever region serves it.
 _secret = partial(Kind, quorum=_EVERY_REGION, needs=Needs(secrets=True))
@@ -393,23 +412,26 @@ def _http(request: str) -> Send:
 
 # A kind has a name in this module only if other code sends that very kind.
 CLIENT_CREATE: Final = _retried("client create", _CREATE, _single(_client, "create"))
-CLIENT_GET: Final = _retried("client get", _READ, _single(_client, "get"))
-CLIENT_DELETE: Final = _retried("client delete", _DELETE, _single(_client, "delete"))
+CLIENT_GET: Final = _retried("client get", _READ, _single(_client, "get"), safe_quorum=_REGION)
+CLIENT_DELETE: Final = _retried(
+    "client delete", _DELETE, _single(_client, "delete"), safe_quorum=_REGION
+)
 BULK_CREATE: Final = _retried("bulk create", _CREATE, _create_many)
-BULK_GET: Final = _retried("bulk get", _READ, partial(_get_many, None))
-BULK_DELETE: Final = _retried("bulk delete", _DELETE, _delete_many)
+BULK_GET: Final = _retried("bulk get", _READ, partial(_get_many, None), safe_quorum=_REGION)
+BULK_DELETE: Final = _retried("bulk delete", _DELETE, _delete_many, safe_quorum=_REGION)
 #: Only for the final reads, because it fails while any replica is down.
 BULK_GET_ALL: Final = Kind("bulk get, all", _READ, partial(_get_many, client.How("all")), _REGION)
 POST: Final = Kind("POST, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _EVERY_REGION)
 POST_WITH_KEY: Final = _keyed(
     "POST with key, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _EVERY_REGION
 )
-PUT: Final = _put("PUT /objects", _CREATE, _single(_put_object, {}), _WEAK)
+PUT: Final = _put("PUT /objects", _CREATE, _single(_put_object, {}), safe_quorum=_EVERY_REGION)
 SET_NX: Final = _put(
     "Redis SET NX", _CREATE, _single(_redis, "SET", nx=True), _EVERY_REGION, _REDIS,
     is_exclusive=True,
 )  # fmt: skip
-GET_BY_ID: Final = Kind("GET by id", _READ, _http("GET /documents/{id}"))
+GET_BY_ID: Final = Kind("GET by id", _READ, _http("GET /documents/{id}"), safe_quorum=_REGION)
+GET_AT_ONE: Final = Kind("GET by id, one", _READ, _http("GET /documents/{id}?consistency=one"))
 GET_BY_KEY: Final = _keyed(
     "GET by key, each_quorum", _READ, _http(f"GET /documents?key={{key}}&{_EACH_QUORUM}"),
     _EVERY_REGION,
@@ -441,11 +463,14 @@ SUBJECT_ERASURES: Final = (
 KINDS: Final = (
     CLIENT_CREATE,
     BULK_CREATE,
+    _safe("POST", _CREATE, _single(_post, "")),
     POST,
+    _safe("POST with key", _CREATE, _single(_post, ""), by_key=True),
     _keyed("POST with key, quorum", _CREATE, _single(_post, _QUORUM), _REGION),
     POST_WITH_KEY,
     PUT,
-    _put("PUT /objects, If-None-Match", _CREATE, _CREATE_ONLY_PUT, _WEAK, is_exclusive=True),
+    _put("PUT /objects, If-None-Match", _CREATE, _CREATE_ONLY_PUT, is_exclusive=True,
+         safe_quorum=_EVERY_REGION),
     _put("create-only PUT, any region", _CREATE, _CREATE_ONLY_PUT, _EVERY_REGION,
          is_exclusive=True),
     _put("Redis SET", _CREATE, _single(_redis, "SET"), _EVERY_REGION, _REDIS),
@@ -454,24 +479,28 @@ KINDS: Final = (
     CLIENT_GET,
     BULK_GET,
     GET_BY_ID,
+    GET_AT_ONE,
+    _safe("GET by key", _READ, _http("GET /documents?key={key}"), by_key=True),
     Kind("GET by id, quorum", _READ, _http(f"GET /documents/{{id}}?{_QUORUM}"), _REGION),
     _keyed("GET by key, quorum", _READ, _http(f"GET /documents?key={{key}}&{_QUORUM}"), _REGION),
     GET_BY_KEY,
-    _keyed("GET /objects", _READ, _single(_object, "GET"), _WEAK),
+    _keyed("GET /objects", _READ, _single(_object, "GET"), safe_quorum=_REGION),
     _keyed("Redis GET", _READ, _single(_redis, "GET"), _REGION, _REDIS),
 
     CLIENT_DELETE,
     BULK_DELETE,
     _keyed("DELETE by key, quorum", _DELETE, _http(f"DELETE /documents?key={{key}}&{_QUORUM}"),
            _REGION),
-    _keyed("DELETE /objects", _DELETE, _single(_object, "DELETE"), _WEAK),
+    _keyed("DELETE /objects", _DELETE, _single(_object, "DELETE"), safe_quorum=_REGION),
+    _safe("DELETE by id", _DELETE, _http("DELETE /documents/{id}")),
+    _safe("erase by id", _ERASE, _http("DELETE /documents/{id}?erase=true")),
     ERASE_BY_ID,
     _keyed("erase by key, each_quorum", _ERASE,
            _http(f"DELETE /documents?key={{key}}&erase=true&{_EACH_QUORUM}"),
            _EVERY_REGION),
     *SUBJECT_ERASURES,
 
-    Kind("client take", _TAKE, _single(_client, "take"), _EVERY_REGION),
+    Kind("client take", _TAKE, _single(_client, "take"), _EVERY_REGION, uses_client=True),
     TAKE_BY_ID,
     TAKE_BY_KEY,
     _keyed("Redis GETDEL", _TAKE, _single(_redis, "GETDEL"), _EVERY_REGION, _REDIS),

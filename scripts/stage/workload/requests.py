@@ -14,6 +14,7 @@ from scripts.stage.workload.history import (
     Document,
     Effect,
     Operation,
+    Quorum,
     Result,
     Secret,
     value_of,
@@ -124,7 +125,10 @@ class Requests:
                 started_s=started_s,
                 ended_s=ended_s,
                 result=self._result_of(kind, reply),
-                quorum=kind.quorum,
+                quorum=self._quorum_of(kind, reply),
+                is_safe=kind.is_safe_on(self.target),
+                may_have_failed_over=kind.may_fail_over(self.target),
+                has_single_copy=reply.has_single_copy,
                 value="" if data is None else value_of(data),
                 media_type=media_type,
                 ttl_s=content.ttl_s,
@@ -142,6 +146,13 @@ class Requests:
             operations.append(operation)
         self._unreported += operations
         return operations
+
+    def _quorum_of(self, kind: Kind, reply: Reply) -> Quorum:
+        if kind.is_safe_on(self.target) and kind.effect is Effect.CREATE and not kind.by_key:
+            # It needs two nodes, which may be fallback nodes in a larger region.
+            has_majority = self.target.has_three_nodes and not reply.has_single_copy
+            return Quorum.REGION if has_majority else Quorum.WEAK
+        return kind.quorum_on(self.target)
 
     def _region_of(self, kind: Kind, reply: Reply, addressed: str) -> str:
         target = self.target

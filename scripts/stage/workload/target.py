@@ -25,6 +25,10 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     clock_skew_s: float = 5.0
     #: The cluster's ``documents.reuse_deleted_keys``.
     reuses_deleted_keys: bool = False
+    #: Whether requests that name no level have the safe level, which no node of release 0.9 has.
+    has_safe_level: bool = False
+    #: Whether each region has three nodes and three copies, so that any two nodes are a majority.
+    has_three_nodes: bool = False
 
     @property
     def tenants(self) -> list[str]:
@@ -37,6 +41,7 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
     subjects: bool = False
     secrets: bool = False
     redis: bool = False
+    safe_level: bool = False
     tenants: int = 1
     regions: int = 1
 
@@ -44,6 +49,8 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
         """Return the reason why a target cannot serve the request, or "" if it can."""
         if self.redis and not target.redis:
             return "no Redis port"
+        if self.safe_level and not target.has_safe_level:
+            return "needs the safe level on every node"
         if len(target.tenants) < self.tenants:
             return f"needs the tokens of {self.tenants} tenants"
         if len(target.http) < self.regions:

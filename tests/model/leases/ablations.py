@@ -179,3 +179,8 @@ def repair_from_before_the_first_refusal_counts(self, original, node, dialled_s)
 @_instead(LeaseHolder, "_on_dial_refused", "slow-dials")
 def refusal_counts_from_its_report(self, original, node, _dialled_s):
     original(self, node, self._now_s())
+
+
+@_instead(PartitionStates, "is_in_every_majority", "last-node-aside")
+def last_node_answers_although_it_has_stepped_aside(self, _original, partition):
+    return self._now_s() < self.read_leases[partition].sole_until_s

@@ -20,6 +20,7 @@ SCOPES = {
     "grantor-restart": _RESTARTS,
     "lost-disk": _RESTARTS._replace(loses_disk=True),
     "last-node": _LAST_NODE,
+    "last-node-aside": _LAST_NODE._replace(steps_aside=True, start_count=0),
     "slow-dials": _LAST_NODE._replace(has_slow_dials=True),
 }
 

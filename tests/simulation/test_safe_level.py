@@ -1,18 +1,20 @@
 """Requests that name no level are as right as a strict quorum, yet one replica serves a read."""
 
 import asyncio
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
-from docservice.operations.keys import object_quorums
+from docservice.operations.keys import KeyNotFound, object_quorums
 from docservice.outcomes import DocumentDeleted
 from kvnode.errors import IdempotencyKeyReused, Unavailable, WriteTimeout
 from kvnode.replica.hints import Hints
-from kvnode.replica.read_leases import LEASE_S, LeaseGrants, covering_count_of
+from kvnode.replica.read_leases import LEASE_S, LeaseGrants
 from kvnode.rpc import transport
 from kvnode.rpc.handshake import FEATURES, SAFE_LEVEL_FEATURE
+from kvnode.topology.layout import RebalancePhase, start_raising_copies
 from kvnode.topology.settings import DocumentSettings, HintSettings
 from tests.simulation.catching_up import caught_up, staying_behind
 from tests.simulation.clients import SAFE, id_of_key
@@ -20,7 +22,6 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
 from tests.simulation.sickness import hang_disk, heal_disk
 from tests.simulation.support.reads import leased, read
-from tests.simulation.support.rebalancing import request_copies
 
 #: Without hints, only a repair brings a replica the tombstone that it has missed.
 _NO_HINTS = {"hints": HintSettings(total_bytes_max=0), "partitions": 4}
@@ -232,6 +233,28 @@ async def test_put_ends_the_leases_that_a_failed_delete_has_left(cluster):
     await cluster.calm()
 
 
+@pytest.mark.parametrize("repeat", ["delete", "take"])
+@_no_repairs_for_hints
+@simulated(settings_of(**_NO_HINTS))
+async def test_repeat_that_finds_a_key_deleted_ends_the_leases(cluster, repeat):
+    quorums, document_id = object_quorums(cluster.settings), id_of_key("key")
+    await caught_up(cluster)
+    await cluster.put("a3", "key", "old", quorums)
+    await leased(cluster, document_id, "a1")
+    break_link(cluster, "a1", "a3")
+
+    async def end_twice():
+        with patch.object(LeaseGrants, "revoke"), pytest.raises(WriteTimeout):
+            await cluster.delete_key("a3", "key", quorums, timeout_s=0.3)
+        delete = partial(cluster.delete_key, quorums=quorums)
+        with pytest.raises(KeyNotFound):
+            await (delete if repeat == "delete" else cluster.take_key)("a3", "key", timeout_s=3.0)
+
+    with staying_behind:
+        assert await outcomes_during(cluster, end_twice(), "a1", document_id) == {"deleted"}
+    await cluster.calm()
+
+
 @simulated(settings_of(partitions=4))
 async def test_node_that_is_cut_off_does_not_report_a_key_as_deleted(cluster):
     document_id = await document(cluster, key="key")
@@ -349,14 +372,31 @@ async def test_replica_that_has_rejected_a_delete_needs_a_repair_for_its_next_le
     await leased(cluster, document_id, "a1")
 
 
-@simulated(settings_of(3, copies=2, partitions=1))
-async def test_one_of_two_replicas_does_not_answer_alone_while_a_third_is_added(cluster):
-    holder = cluster.nodes[cluster.ring.owners[0][0]].serving
-    assert holder.replica.states.has_read_lease(0)
-    await request_copies(cluster, 3)
-    await cluster.until(lambda: holder.placement.ring.moving_partitions, 10.0, "nothing moves")
-    assert not holder.replica.states.has_read_lease(0)
-    assert covering_count_of(holder.placement.ring, 0) == 2
+@simulated(settings_of(partitions=4, copies=2))
+async def test_node_that_has_missed_the_switch_to_three_copies_serves_no_deleted_document(cluster):
+    await caught_up(cluster)
+    ids = [(await cluster.create("a1", f"text {n}", write=2)).document_id for n in range(12)]
+    document_id = next(each for each in ids if "a3" in cluster.owners(each))
+    first, stale = cluster.nodes["a1"], cluster.nodes["a3"].serving.layouts
+    adopt = type(stale)._adopt_layout
+
+    def miss_the_switch(self, layout, *rest, **options):
+        if self is stale and layout.phase is RebalancePhase.SWITCH:
+            return None
+        return adopt(self, layout, *rest, **options)
+
+    with patch.object(type(stale), "_adopt_layout", miss_the_switch):
+        layouts = first.serving.layouts
+        raised = start_raising_copies(layouts.own_region_layout, 3)
+        first.process.call(layouts.begin_layout_change, raised)
+        await cluster.until(
+            lambda: layouts.own_region_layout.phase is RebalancePhase.SWITCH, 120.0, "early"
+        )
+        cluster.cut_off("a3")
+        await asyncio.sleep(5.0)
+        await cluster.delete("a1", document_id, write=SAFE)
+        assert await read(cluster, "a3", document_id, SAFE) != "found"
+    await cluster.calm()
 
 
 # Writes.

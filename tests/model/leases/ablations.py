@@ -59,7 +59,7 @@ def one_witness_confirms_a_revocation(patch):
 
 @_ablation("slow-messages")
 def one_replica_overlaps_every_majority(patch):
-    patch.setattr(lease_holder, "covering_count", lambda _: 1)
+    patch.setattr(lease_holder, "covering_count_of", lambda *_: 1)
 
 
 @_instead(ReadTally, "may_miss_delete", "slow-messages")

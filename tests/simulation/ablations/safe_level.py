@@ -166,6 +166,35 @@ def lease_outlasts_a_rejected_delete(self):
     """A replica that has stepped aside for a delete, and then rejected it, keeps its lease."""
 
 
+@instead(
+    deletes.Deletes,
+    "finish_recent_delete",
+    _SERVED,
+    partial(tests.test_repeat_that_finds_a_key_deleted_ends_the_leases, 0, "delete"),
+)
+async def repeated_delete_ends_no_leases(self, document_id, found, options, deadline_s):
+    """A replica serves a key after the repeat of a failed delete has found its tombstone."""
+
+
+@ablation(_SERVED, partial(tests.test_repeat_that_finds_a_key_deleted_ends_the_leases, 0, "take"))
+def losing_take_ends_no_leases(patch):
+    """The same after a take."""
+    patch.setattr(take, "AWAITED_COPY", take.STRICT_MAJORITY_WRITE)
+
+
+@instead(
+    lease_holder,
+    "covering_count_of",
+    "'found' != 'found'",
+    partial(
+        tests.test_node_that_has_missed_the_switch_to_three_copies_serves_no_deleted_document, 0
+    ),
+)
+def moving_partition_keeps_its_lease(ring, partition):
+    """One of two replicas answers alone while the others count a third."""
+    return read_leases.covering_count(len(ring.replicas_serving_reads(partition)))
+
+
 @instead(Write, "lacks_second_copy", "assert 1 > 1", _SECOND_COPY)
 def create_acknowledged_with_one_copy(self, tally):
     """A create does not wait for a second node."""

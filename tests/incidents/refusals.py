@@ -68,7 +68,7 @@ def _move_backup(site, refusal, *options):
     if site.has_service:
         site.follow(next(c for c in commands_in(refusal) if "stele install" in c))
     else:
-        site.sh(" ".join((site.serve_command, "--take-over", *options)))
+        site.sh(" ".join((site.serve_command, "--take-over", "--allow-same-disk", *options)))
 
 
 def _restore_elsewhere(site, directory, options="", exit_code=0):

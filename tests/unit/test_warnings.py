@@ -28,6 +28,7 @@ REASONS = {
         commands.damage_reports._warn commands.options.warn commands.recover_period.warn
     """,
     "Progress, a result or advice. Nothing is at risk.": """
+        commands.erase._run
         backup.restore.start._catch_up backup.restore.start._require_no_follower
         backup.restore.start.with_data backup.restore.start.without_data
         backup.writer.follow_process._stop_on_signal commands.backup_follow._report_clean_up

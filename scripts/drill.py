@@ -94,7 +94,9 @@ def drill(
             cluster.stele("up", *cluster.up_options, "--like", str(backup.resolve()), *key_option)
             cluster.wait_connected()
             # The comparison uses stored ids, so it needs no tenants, and thus no secret.
-            seconds = cluster.show("restore", str(backup.resolve()), "--new-identity", *key_option)
+            # The cluster has no tokens either, but listens only on loopback.
+            restore = ["restore", str(backup.resolve()), "--new-identity", "--insecure"]
+            seconds = cluster.show(*restore, *key_option)
             cluster.show("backup", "./again", *key_option)
             found = open_backup(Path(root) / "again", keys)
             mismatches = list(differences(expected, found, time.time_ns() // 1_000_000))

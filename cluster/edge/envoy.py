@@ -61,10 +61,6 @@ _OUTLIER_DETECTION: Final[JsonObject] = {
     # A node whose connections fail stays ejected for the full time, even if its checks succeed.
     "successful_active_health_check_uneject_host": False,
 }
-_RETRY_BUDGET: Final[JsonObject] = {
-    "budget_percent": {"value": policy.RETRY_BUDGET_PERCENT},
-    "min_retry_concurrency": policy.RETRY_BUDGET_CONCURRENCY_MIN,
-}
 
 
 def envoy_configuration(
@@ -390,7 +386,14 @@ def _attempts_cluster(settings: ClusterSettings, region: str) -> JsonObject:
         ),
         # The router reads these two from the route's cluster, and not from the node's.
         "typed_extension_protocol_options": _upstream_protocol_options(settings),
-        "circuit_breakers": {"thresholds": [{"retry_budget": _RETRY_BUDGET}]},
+        "circuit_breakers": {"thresholds": [{"retry_budget": _retry_budget()}]},
+    }
+
+
+def _retry_budget() -> JsonObject:
+    return {
+        "budget_percent": {"value": policy.RETRY_BUDGET_PERCENT},
+        "min_retry_concurrency": policy.RETRY_BUDGET_CONCURRENCY_MIN,
     }
 
 
@@ -401,7 +404,7 @@ def _upstream_cluster(
     per_node = policy.connections_per_node_max(settings)
     limits = ("max_connections", "max_requests", "max_pending_requests")
     thresholds: JsonObject = dict.fromkeys(limits, len(settings.node) * per_node)
-    thresholds["retry_budget"] = _RETRY_BUDGET
+    thresholds["retry_budget"] = _retry_budget()
     upstream_tls = {}
     if secure:
         # Health checks use the same transport socket, so they use TLS too.

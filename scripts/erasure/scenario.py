@@ -21,6 +21,7 @@ from scripts.stage.search import search, traces_of
 
 _OTHER_DOCUMENTS: Final = 500
 _STRICT: Final = "consistency=quorum"
+_ONE: Final = "consistency=one"
 #: Extra time for quick runs, because a busy test machine may miss the deadline.
 _GRACE_S: Final = 90.0
 
@@ -136,8 +137,11 @@ class Scenario:
         self._request("POST", "/_bulk", {"operations": creates})
 
     def _create(self, name: str, via: str, ttl_s: int = 0, key: str = "") -> Secret:
-        """Create a document. Without a given key it needs a quorum, so replicas store votes."""
-        content, query = f"secret {secrets.token_hex(12)}", "" if key else f"?{_STRICT}"
+        """Create a document. Without a given key it needs a quorum, so replicas store votes.
+
+        With one it is not elected, so that a node which does not own it stores a hint.
+        """
+        content, query = f"secret {secrets.token_hex(12)}", f"?{_ONE if key else _STRICT}"
         key = key or next(self._keys)
         body = {"content": content} | ({"ttl_seconds": ttl_s} if ttl_s else {})
         created = self._request("POST", query, body, via=via, key=key)

@@ -240,8 +240,9 @@ def _record_counts(stage: Stage) -> list[int]:
 def _check_a3_alone(stage: Stage, kept: Documents, deleted: Documents) -> None:
     """Kill a1 and a2, and check what a3 serves from its own disk."""
     stage.crash("a1", "a2", because="a3 must serve from its own disk")
-    stage.expect(["a3"], kept, 200, f"all {len(kept)} documents, byte for byte")
-    stage.expect(["a3"], deleted, 410, f"the {len(deleted)} are deleted")
+    # Its peers have died together, so it cannot know that it has every delete.
+    stage.expect(["a3"], kept, 200, f"all {len(kept)} documents, byte for byte", level="one")
+    stage.expect(["a3"], deleted, 410, f"the {len(deleted)} are deleted", level="one")
 
 
 def _check_rebuild(stage: Stage, kept: Documents, to_delete: Documents) -> None:

@@ -42,14 +42,21 @@ class Stage(LocalCluster):
         self.check(condition(), description)
 
     def expect(
-        self, nodes: Sequence[str], documents: Documents, status: int, description: str
+        self,
+        nodes: Sequence[str],
+        documents: Documents,
+        status: int,
+        description: str,
+        *,
+        level: str = "",
     ) -> None:
         """Check that each of these nodes returns this status for each of these documents."""
+        query = f"?consistency={level}" if level else ""
         for node in nodes:
             for document_id, content in documents.items():
                 until_s = time.monotonic() + _TIMEOUT_S
                 # On a busy machine, the first reads may time out.
-                while (response := self._read(node, document_id)).status >= 500:
+                while (response := self._read(node, document_id + query)).status >= 500:
                     if time.monotonic() > until_s:
                         break
                     time.sleep(_RETRY_S)

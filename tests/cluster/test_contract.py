@@ -19,7 +19,7 @@ BACKENDS = ["stele.testing", pytest.param("cluster", marks=pytest.mark.cluster)]
 UNKNOWN_ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 HOUR_S, DAY_S = 3600, 86_400
 #: A lifecycle of seconds, in place of one of 30 days.
-RETENTION_S = 3
+RETENTION_S = 5
 SHORT_LIFECYCLE = f"""
 [replication]
 partitions = 8

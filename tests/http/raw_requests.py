@@ -3,12 +3,12 @@
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 TARGET = f"/documents/{ID}"
 BODY = b'{"content":"MARKER"}'
-HOST = b"Host: stele.test\r\n"
+HOST = b"Host: stele\r\n"
 POST = b"POST /documents HTTP/1.1\r\n" + HOST + b"Content-Type: application/json\r\n"
 
 
 def get(target=TARGET, more=""):
-    return f"GET {target} HTTP/1.1\r\nHost: stele.test\r\n{more}\r\n".encode("latin-1")
+    return f"GET {target} HTTP/1.1\r\nHost: stele\r\n{more}\r\n".encode("latin-1")
 
 
 def chunked(*chunks, coding="chunked"):

@@ -164,9 +164,9 @@ async def test_requests_pipelined_after_an_upgrade_header_are_served(served):
 
 
 async def test_request_target_may_be_an_absolute_url(served):
-    assert (await served.call("DELETE", f"http://stele.test:1/{TARGET[1:]}")).status == 204
-    assert (await served.call("GET", f"http://stele.test{TARGET}?r=1")).status == 410
-    assert (await served.call("GET", "http://stele.test")).problem.code == "no-such-page"
+    assert (await served.call("DELETE", f"http://stele:1/{TARGET[1:]}")).status == 204
+    assert (await served.call("GET", f"http://stele{TARGET}?r=1")).status == 410
+    assert (await served.call("GET", "http://stele")).problem.code == "no-such-page"
 
 
 @in_plain_text

@@ -29,7 +29,7 @@ def hosts_of(**tables):
 
 
 def with_host(raw, host):
-    return raw.replace(b"Host: stele.test", b"Host: " + host.encode("latin-1"))
+    return raw.replace(b"Host: stele", b"Host: " + host.encode("latin-1"))
 
 
 @given(st.lists(labels, min_size=1, max_size=3), st.sampled_from(["org", "io", "org."]), ports)
@@ -98,7 +98,7 @@ def test_cluster_file_without_a_list_accepts_no_foreign_name():
 @pytest.mark.parametrize("core", [nullcontext, without_core])
 async def test_foreign_host_is_rejected_on_every_route_and_has_no_effect(core):
     with core():
-        async with serving(http=HttpSettings(allowed_hosts=("stele.test",))) as served:
+        async with serving() as served:
             created = await served.call("POST", "/documents", BODY, Idempotency_Key="k")
             path = created.headers["location"]
             requests = [

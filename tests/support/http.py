@@ -329,7 +329,7 @@ def bearer(*scopes, name="shop", tenant="", issued_s=0, life_s=3600):
 
 def request(method, target, body=None, **headers):
     """A well-formed request. In the names of ``headers``, underscores stand for hyphens."""
-    lines = [f"{method} {target} HTTP/1.1", "Host: stele.test"]
+    lines = [f"{method} {target} HTTP/1.1", "Host: stele"]
     if body is not None:
         headers.setdefault("Content_Type", "application/json")
         headers.setdefault("Content_Length", str(len(body)))

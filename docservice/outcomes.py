@@ -142,3 +142,5 @@ class FoundDocument(msgspec.Struct, frozen=True, gc=False):
     read_result: ReadResult
     #: Whether the native core found the document in this node's database.
     used_native_core: bool = False
+    #: Whether an earlier attempt of this take may have got the document too.
+    is_repeat: bool = False

@@ -7,7 +7,7 @@ they import no slow modules (``tests/clients/test_command_imports.py``).
 import base64
 import re
 import sys
-from typing import Final, cast
+from typing import Annotated, Final, cast
 
 import msgspec
 import typer
@@ -30,9 +30,17 @@ from docservice.client.wire import (
     Answer,
     about,
     result_in,
+    taking,
 )
 from kvnode.runtime import streams
 from kvnode.views.formatting import format_count
+
+NoRepeatOption = Annotated[
+    bool,
+    typer.Option(
+        "--no-repeat", help="Keep nothing for a repeat, so that a lost response loses the content."
+    ),
+]
 
 #: The header ``Stele-Acks`` of the document API.
 _ACKS_HEADER_PATTERN: Final = re.compile(
@@ -62,6 +70,7 @@ def take(
     call: DocumentInvocation,
     document: DocumentIdArgument = None,
     key: DocumentKeyOption = None,
+    no_repeat: NoRepeatOption = False,
 ) -> None:
     """Print a document and erase it, so that it can be read only once.
 
@@ -72,7 +81,7 @@ def take(
     check_level_of_majority(call.consistency.consistency, "a take")
     check_output_before_take("document")
     with advising_on_tenant(call, document, key, call.tenant), explain_client_errors():
-        operation = about("take", document, key)
+        operation = taking(document, key, not no_repeat)
         [(_, response)] = call.send_operations([operation])
         document_read = cast("stele.Document", result_in(response, operation)[0])
     print_taken(call, response, document_read)

@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from cluster.commands.access import DocumentInvocation, PatienceOption, explain_client_errors
-from cluster.commands.documents import check_output_before_take, print_taken
+from cluster.commands.documents import NoRepeatOption, check_output_before_take, print_taken
 from cluster.commands.options import (
     ClusterDirectoryOption,
     OutputFormat,
@@ -137,13 +137,7 @@ def take(
         str | None,
         typer.Argument(metavar="[TICKET]", help="The secret's ticket (default: standard input)."),
     ] = None,
-    no_repeat: Annotated[
-        bool,
-        typer.Option(
-            "--no-repeat",
-            help="Keep nothing for a repeat, so that a lost response loses the secret.",
-        ),
-    ] = False,
+    no_repeat: NoRepeatOption = False,
 ) -> None:
     """Print a secret and erase it, so that it can be read only once.
 

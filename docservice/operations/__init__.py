@@ -7,6 +7,7 @@
     keys.py            the rules for write-once keys, for /objects and Redis
     late_creates.py    keeps an abandoned create from following its subject's erasure
     tenant_check.py    keeps a delete or a take by id away from another tenant's document
+    recovered_copies.py  finds the copies that an erasing delete must erase too
     subjects.py        the people whose data a document holds
     subject_documents.py  returns a subject's documents in pages
     key_hashes.py      hashes keys with the cluster secret, so that ids do not reveal them

@@ -106,13 +106,13 @@ class FailingStore:
         deadline_s: float,
         done: ResultCallback[TakeResult | StoreError],
         wait: ClientWait | None = None,
+        claim: bytes = b"",
     ) -> None:
         if self._controls.fault == "unavailable":
             done(Unavailable(_UNAVAILABLE_MESSAGE))
-        elif self._controls.fault == "take-outcome-unknown":
-            self._store.take(document_id, record, deadline_s, partial(_report_timeout, done), wait)
         else:
-            self._store.take(document_id, record, deadline_s, done, wait)
+            done, claim = self._with_timeout_if_due(record, done, claim)
+            self._store.take(document_id, record, deadline_s, done, wait, claim)
 
     def take_secret(
         self,
@@ -133,16 +133,23 @@ class FailingStore:
         else:
             # A withdrawal is retried, so it would meet this fault until its deadline.
             is_take = ending is not None and ending.cause is Cause.TAKEN
-            if is_take and self._controls.fault == "take-outcome-unknown":
-                # The same holds for a resent take, so only its first arrival times out.
-                tags = [trace.tag for trace in decode_traces(record.traces)]
-                if not any(tag in self._timed_out_tags for tag in tags):
-                    self._timed_out_tags += tags
-                    done = partial(_report_timeout, done)
-                else:
-                    # A successful repeat would hide the error that the test wants to see.
-                    claim = b""
+            if is_take:
+                done, claim = self._with_timeout_if_due(record, done, claim)
             self._store.take_secret(document_id, home, record, deadline_s, done, wait, claim)
+
+    def _with_timeout_if_due(
+        self, record: Record, done: ResultCallback[TakeResult | StoreError], claim: bytes
+    ) -> tuple[ResultCallback[TakeResult | StoreError], bytes]:
+        """Return a take's callback and claim under the fault "take-outcome-unknown", if set."""
+        if self._controls.fault != "take-outcome-unknown":
+            return done, claim
+        # A resent take would meet this fault until its deadline, so only its first arrival does.
+        tags = [trace.tag for trace in decode_traces(record.traces)]
+        if any(tag in self._timed_out_tags for tag in tags):
+            # A successful repeat would hide the error that the test wants to see.
+            return done, b""
+        self._timed_out_tags += tags
+        return partial(_report_timeout, done), claim
 
     async def secret_status(
         self, document_id: bytes, home: Home, deadline_s: float

@@ -183,5 +183,5 @@ def _own_report(context: CoordinatorContext, request: ReportSecret) -> SecretRep
     )
     if report.rules_out_takes:
         # A late tombstone of a take could otherwise give its repeat a new reservation.
-        replica.kept_secrets.drop(document_id)
+        replica.kept_documents.drop(document_id)
     return report

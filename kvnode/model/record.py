@@ -271,6 +271,11 @@ class Record(msgspec.Struct, frozen=True, gc=False):
             return tombstone
         return self.create or _UNKNOWN_DOCUMENT
 
+    def without_content(self) -> Record:
+        """Return a record that compares like this one, and is small."""
+        create = self.create and msgspec.structs.replace(self.create, content=b"")
+        return Record(create, self.tombstone)
+
     @property
     def generation(self) -> int:
         return self.document.generation

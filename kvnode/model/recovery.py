@@ -8,7 +8,12 @@ Rules
    the recovered document too, whether it has raced with the recovery or is replayed later.
 3. Under its key, it may follow only the very document that it recovers. The key may have been
    used or erased since that document was read.
+4. An erasure must find the copies of a key's earlier documents, of which no record is left. So a
+   key has a few *slots*, which are ids that depend on nothing else. A copy takes the first free
+   slot. Release 0.3 derived the id from the document's creation time instead.
 """
+
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -20,6 +25,28 @@ from kvnode.model.attributes import (
 )
 from kvnode.model.endings import Cause
 from kvnode.model.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Create, Record, Status
+from kvnode.topology.ids import (
+    RECOVERY_KEY_PREFIX,
+    DocumentId,
+    format_document_id,
+    id_from_idempotency_key,
+    is_derived_from_key,
+)
+
+#: Erasing a key reads all its slots (rule 4).
+SLOTS_PER_KEY: Final = 4
+
+
+def id_of_copy(cluster_id: bytes, tenant: str, original_id: DocumentId, number: int) -> DocumentId:
+    """Return the id of a recovered copy. ``number`` is a slot or a date (rule 4)."""
+    key = RECOVERY_KEY_PREFIX + format_document_id(original_id) + f" {number}" * bool(number)
+    return id_from_idempotency_key(cluster_id, tenant, key)
+
+
+def numbers_of_copies(original_id: DocumentId, created_at_ms: int) -> list[int]:
+    """Return each ``number`` that a copy can have. Only a key's document needs its date."""
+    slots = range(SLOTS_PER_KEY if is_derived_from_key(original_id) else 1)
+    return [*dict.fromkeys([*slots, created_at_ms])]
 
 
 def original_date_ms(create: Create) -> int:

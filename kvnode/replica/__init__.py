@@ -31,7 +31,7 @@
     reservations.py    reserves documents for takes (read-once requests)
     contenders.py      the takes that a rival has kept from a reservation
     spare_votes.py     lets a take get a vote although its tombstone has overtaken its reservation
-    kept_secrets.py    keeps a taken secret in memory for a few seconds, for the repeat of its take
+    kept_documents.py  keeps a taken document in memory for a few seconds, for its take's repeat
     orphan_traces.py   the takes that a key's next document has missed, to recognise their repeats
     probation.py       the partitions in which this replica does not count toward a majority
     read_leases.py     lets one replica serve safe reads: grants and revokes the others' leases

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, Self
 import msgspec
 from msgspec import Meta
 
+from kvnode.model.endings import REQUEST_TAG_BYTES
 from kvnode.model.record import VersionSeenByClient
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT
 from kvnode.rpc.schema import FieldStruct, RawDocumentId
@@ -52,10 +53,12 @@ def _split_quorum(field: QuorumField) -> tuple[int, QuorumLevel]:
     return (field, "") if isinstance(field, int) else field
 
 
-def omitting_unsafe(request: Fetch | ReadRequest | DeleteRequest) -> Sequence[Any]:
-    """Return a request's fields. ``is_safe`` is sent only if it is set, as release 0.9 lacks it."""
+def omitting_unset_last(
+    request: Fetch | ReadRequest | DeleteRequest | TakeRequest,
+) -> Sequence[Any]:
+    """Return a request's fields. The last is sent only if it is set, as release 0.9 lacks it."""
     fields = msgspec.structs.astuple(request)
-    return fields if request.is_safe else fields[:-1]
+    return fields if fields[-1] else fields[:-1]
 
 
 class Traced(FieldStruct):
@@ -185,10 +188,17 @@ class ConsumeAll(FieldStruct):
 
 
 class RecordRequest(FieldStruct):
-    """TAKE, ABANDON, WRITE_HERE and ERASE, which need only a record."""
+    """ABANDON, WRITE_HERE and ERASE, which need only a record."""
 
     document_id: RawDocumentId
     record: bytes
+
+
+class TakeRequest(RecordRequest):
+    """TAKE."""
+
+    #: Empty unless the take is repeatable.
+    claim: Annotated[bytes, Meta(max_length=REQUEST_TAG_BYTES)] = b""
 
 
 class CreateRequest(RecordRequest):

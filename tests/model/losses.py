@@ -26,8 +26,7 @@ class Loss(Enum):
     WEAK_DELETE = (
         "a delete that only one replica has stored removes the next value",
         "weak",
-        "The other replicas never had that document, or it expires, so they accept your next put. "
-        "When the network heals, the delete can remove that value.",
+        "Its delete can remove a later put",
     )
     REMOTE_DELETE = (
         "a delete removes a value that another region accepts before the delete arrives",
@@ -38,8 +37,7 @@ class Loss(Enum):
     HOME_TAKE = (
         "a take at home removes a value that a cut-off region accepts",
         "homes-one",
-        "A take at [home](../regions.md#home-regions) has this limit only in a region "
-        "that is down or cut off",
+        "So can a take at [home](../regions.md#home-regions), in a region that is cut off.",
     )
     FAILED_TAKE = (
         "a take with an unknown outcome removes the next value",
@@ -49,13 +47,12 @@ class Loss(Enum):
     CREATE_MISSED_DELETE = (
         "a create at W=1 is lost to a delete that its replica had missed",
         "weak",
-        "**A create is lost** if its node has missed the key's delete.",
+        "Its create is lost if it has missed the key's delete.",
     )
     DELAYED_PURGE = (
         "a value is lost to a delete whose purge is overdue",
         "regions-one",
-        "This holds until the tombstone is purged, even after its retention or the deleted "
-        "document's TTL.",
+        "This holds until the tombstone is purged, however late that is.",
     )
     REGIONAL_REUSE = (
         "a value is lost because its key was set again in one region alone",
@@ -88,8 +85,7 @@ class Loss(Enum):
     HIDDEN_GENERATION = (
         "a delete at W=1 finds only a losing rival, and misses a later generation",
         "weak-race",
-        "Your delete through that node removes its own document and gets 204, but the key still "
-        "has the others' value.",
+        "or miss the key's value.",
     )
     HIDDEN_BY_RIVAL = (
         "a delete of one generation finds only a later rival, and misses its own document",

@@ -16,7 +16,7 @@ from docservice.creation import NewDocument, content_as_bytes
 from docservice.operations.deletes import Deletion
 from docservice.operations.keys import KeyNotFound, KeyService
 from docservice.operations.takes import Taking
-from docservice.outcomes import CreateSuccess, TakeRepeated
+from docservice.outcomes import CreateSuccess, FoundDocument, TakeRepeated
 from docservice.sessions.session import Session, SessionTokenCodec
 from docservice.tenants import DEFAULT_TENANT
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
@@ -135,11 +135,12 @@ class Clients:
         wait = self.client_wait(via, how.get("timeout_s", TIMEOUT_S))
         return await self._request(call, Kind.DELETE, via, document_id, write, erases=erase, **how)
 
-    async def take(self, via, document_id, **how):
+    async def take(self, via, document_id, *, repeatable=False, by_key=False, **how):
         """Take a document. That needs a majority of the owners in each region, or in its home."""
 
         def call(documents, _, *how):
-            return documents.take(Taking(self._visible(document_id), *how, tag=tag, wait=wait))
+            wanted = Taking(self._visible(document_id), *how, by_key=by_key, tag=tag, wait=wait)
+            return documents.take(replace(wanted, is_repeatable=repeatable))
 
         tag, wait = _tag_in(how), self.client_wait(via, how.get("timeout_s", TIMEOUT_S))
         how |= {"sloppy": False, "each_region": True, "erases": True}
@@ -186,7 +187,15 @@ class Clients:
             )
             raise
 
-    async def take_key(self, via, key, **how):
+    async def take_key(self, via, key, *, repeatable=False, **how):
+        if repeatable:
+            # Only HTTP has such takes, and those do not go through ``KeyService``.
+            self.reused_ids.add(id_of_key(key))
+            self._tenant_by_id[id_of_key(key)] = tenant_of_key(key)
+            return await self.take(
+                via, id_of_key(key), repeatable=True, by_key=True, key=key, **how
+            )
+
         def call(keys, *how):
             return keys.take(key, *how, tag=tag, wait=wait)
 
@@ -290,6 +299,9 @@ class Clients:
                 operation.first_result = answer
                 operation.answer = WriteTimeout("it got the result of another arrival")
                 return answer
+            if kind is Kind.TAKE and not self._is_first_win(operation, answer):
+                operation.answer = WriteTimeout("it got the document of another arrival")
+                return answer
             if reuses_everywhere and answer.stored_document.generation:
                 operation.options = replace(options, sloppy=False, quorum_in_each_region=True)
             operation.answer = answer
@@ -297,6 +309,17 @@ class Clients:
             return answer
         finally:
             operation.answered_s = self.loop.time()
+
+    def _is_first_win(self, take, found):
+        """Count the arrivals of a repeatable take as one call, from the first to the first win."""
+        twins = take.twins_among(self.history)
+        won = [twin.answer for twin in twins if isinstance(twin.answer, FoundDocument)]
+        if any(each.stored_document == found.stored_document for each in won):
+            # Without the mark, the checker reports two winners.
+            return not (found.is_repeat or any(each.is_repeat for each in won))
+        if found.is_repeat:
+            take.invoked_s = min(op.invoked_s for op in (take, *twins))
+        return True
 
     async def _ask(self, operation, call, seen, tenant):
         return await self.serve(operation, call, seen, tenant)

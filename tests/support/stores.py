@@ -70,7 +70,7 @@ class MemoryStore(standin.MemoryStore):
         delete = partial(super().delete, document_id, record, options, deadline_s)
         start_and_report(self._after_gate(options, delete, wait), done)
 
-    def take(self, document_id, record, deadline_s, done, wait=None):
+    def take(self, document_id, record, deadline_s, done, wait=None, claim=b""):
         self.writes.append(("take", document_id, deadline_s))
         options = WriteOptions(self.copies // 2 + 1, sloppy=False, quorum_in_each_region=True)
         take = partial(super().take, document_id, record, deadline_s)

@@ -2,11 +2,11 @@
 
 /** @import * as api from "../stele.mjs" */
 /** @import { Call, HedgeKind, Json, Kind, Operation, Request } from "./types.js" */
-import { checkFlag, checkText, checkTexts, checkTtl } from "./arguments.js";
+import { checkFlag, checkText, checkTexts, checkTtl, wrongType } from "./arguments.js";
 import { jsonBytes } from "./content.js";
 import { SteleError, rejection } from "./errors.js";
 import { HEDGED_BODY_BYTES_MAX } from "./hedging.js";
-import { hasChosenKey } from "./operations.js";
+import { hasChosenKey, randomKey } from "./operations.js";
 
 export const ERASE_SUBJECT_PATH = "/subjects/erase";
 export const SECRETS_PATH = "/secrets";
@@ -139,4 +139,14 @@ export function splitByBytes(operations) {
     batchBytes += size;
   }
   return batches;
+}
+
+/**
+ * Return the headers by which a server recognises the repeat of a take.
+ * @param {unknown} isRepeatable
+ */
+export function takeHeaders(isRepeatable = true) {
+  if (typeof isRepeatable !== "boolean") throw wrongType(isRepeatable, "repeatable", "a boolean");
+  const headers = { [NONCE_HEADER]: randomKey(), ...(isRepeatable && { Prefer: "repeatable" }) };
+  return { headers, isRepeatable };
 }

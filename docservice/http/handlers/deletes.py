@@ -12,6 +12,7 @@ from docservice.http.wire.headers import (
     parse_created_at,
     parse_generation,
     parse_request_nonce,
+    prefers_repeatable,
     require_json_body,
 )
 from docservice.http.wire.replies import Reply
@@ -59,8 +60,17 @@ async def take(call: Call) -> Reply:
         # Without this, any web page could send a take with no CORS preflight.
         require_json_body(call.headers)
     deadline_s, wait = call.deadline_s(), call.wait_for_take()
-    wanted = Taking(document_id, deadline_s, call.session, call.log_fields, by_key, tag, wait=wait)
+    wanted = Taking(
+        document_id,
+        deadline_s,
+        call.session,
+        call.log_fields,
+        by_key,
+        tag,
+        wait=wait,
+        is_repeatable=prefers_repeatable(call.headers),
+    )
     found = await call.caller.document_service.take(wanted)
-    call.stored_attributes = found.stored_document.attributes
+    call.stored_attributes, call.is_repeat = found.stored_document.attributes, found.is_repeat
     reply = call.api.replies.document_response(document_id, found, call.session)
     return add_location(call, reply, by_key=by_key)

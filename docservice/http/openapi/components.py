@@ -167,8 +167,8 @@ NONCE_PARAMETER: Final = header_parameter(
     "Request-Nonce",
     "A new random value for each put or take: 16 to 128 letters, digits, hyphens or underscores. "
     "If the request arrives again, a put gets its first result, and a take gets 410 with the "
-    "outcome `applied`, unless it is the repeatable take of a secret. A secret's withdrawal "
-    "accepts it too, and gets its first result.",
+    "outcome `applied`, unless it is repeatable. A secret's withdrawal accepts it too, "
+    "and gets its first result.",
 )
 REPEATABLE_PARAMETER: Final = header_parameter(
     "Prefer",

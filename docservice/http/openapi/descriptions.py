@@ -147,15 +147,15 @@ DELETE: Final = Description(
 TAKE: Final = Description(
     "takeDocument",
     "Read a document once and erase it",
-    [components.NONCE_PARAMETER],
+    [components.NONCE_PARAMETER, components.REPEATABLE_PARAMETER],
     {"200": Success("The document. No other take gets it.", _DOCUMENT_RESPONSE_HEADERS, Document)},
     [
         *("invalid-id", "read-timeout", "session-unreachable", "not-acceptable"),
         *("not-found", "deleted", "write-timeout", "disk-low", "upgrade-not-finalized"),
     ],
-    details="At most one caller gets the document. "
-    "Repeat it only if `outcome` is `not_applied`. Web pages must send Content-Type: "
-    "application/json.",
+    details="At most one caller gets the document. With Request-Nonce and `Prefer: repeatable`, "
+    "send the same request again if its response is lost. Otherwise repeat it only if `outcome` "
+    "is `not_applied`. Web pages must send Content-Type: application/json.",
     has_quorum=False,
     target=components.ID_PARAMETER,
 )

@@ -5,7 +5,7 @@ request waits for it, and a node that responds late counts as unreachable. An in
 leads to an order, whose execution has no limit.
 
 Outside a dry run, a search also ends the repeats of the subject's takes, as it may lead to no order
-(``kvnode.replica.kept_secrets``, rule 4). That comes last, as a take may finish during the search.
+(``kvnode.replica.kept_documents``, rule 4). That comes last, as a take may finish meanwhile.
 """
 
 from collections.abc import Callable, Iterator
@@ -53,7 +53,7 @@ async def search_subject(
     prefix = subject_hash[:SUBJECT_PREFIX_BYTES]
     await _add_documents(result, replica, prefix, concerns, request.created_until_ms, is_late)
     if not is_dry_run:
-        replica.kept_secrets.drop_matching(prefix, concerns, request.created_until_ms)
+        replica.kept_documents.drop_matching(prefix, concerns, request.created_until_ms)
     return result
 
 

@@ -8,6 +8,7 @@ Rules
 3. Every content belongs to one create without a key, or to one body of one key.
 4. Only ``KeyClients`` reuse keys. Other clients avoid those keys, and revisit their own documents.
 5. Most puts and takes have a nonce, and some of those arrive twice (``_send_and_maybe_resend``).
+   With the feature "safe", those takes are repeatable, as the clients' are.
 """
 
 import asyncio
@@ -71,6 +72,10 @@ async def _send_and_maybe_resend(cluster, chance, send, *, session=None, meanwhi
     (sending,) = chance.choices(list(_SENDINGS), list(_SENDINGS.values()))
     how["nonce"] = "" if sending == "no nonce" else f"nonce {chance.getrandbits(48):x}"
     via = how.pop("via")
+    is_take = getattr(send, "func", None) in (cluster.take, cluster.take_key)
+    if is_take and how["nonce"] and "safe" in cluster.features:
+        how["repeatable"] = True
+        sending = chance.choice(("once", "resent at once", "resent later"))
 
     async def resend():
         await asyncio.sleep(chance.uniform(0.0, chance.choice(_TAKERS_LATE_S[:-1])))

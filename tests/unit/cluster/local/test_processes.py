@@ -23,6 +23,7 @@ from cluster.local import launch, processes, startup, supervisor
 from cluster.local.processes import ProcessInaccessible
 from cluster.local.startup import StartingProcess, wait_until_ready
 from cluster.local.supervisor import Supervisor
+from kvnode.topology.settings import ClusterSettings
 from kvnode.views.nodes import Readiness
 from scripts.stage.processes import kill_all_under
 
@@ -307,7 +308,9 @@ def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
 
     monkeypatch.setattr(processes, "find", lambda _, name: name == "a1" or None)
     monkeypatch.setattr(processes, "stop", lambda _, names, *__: stopped.extend(names))
-    monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SimpleNamespace(node=[]))
+    monkeypatch.setattr(
+        ClusterDirectory, "settings", lambda _: ClusterSettings(cluster_id="0" * 32, node=())
+    )
     monkeypatch.setattr(launch, "_check_and_prepare_start", lambda *_: None)
     monkeypatch.setattr(startup, "start", fail)
     with (

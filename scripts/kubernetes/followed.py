@@ -74,12 +74,13 @@ def install_with_follower(release: Release, shell: Shell) -> None:
     expect(release.uids() == before, "no node restarts for a new backup")
     stop(release, f"statefulset/{NAME}", "node")
     release.submit({})
-    # Without a follower's verdict, the nodes would wait for 300 seconds.
-    release.kubectl("rollout", "status", f"statefulset/{NAME}", "--timeout=200s")
-    say("the cluster opens although its backup is unreachable")
+    doctor.wait_for(release, "backup-wait")
+    _expect_closed(release)
+    say("after a full stop, the cluster waits while its backup is unreachable")
     release.replace_secret("s3", key)
-    release.kubectl("rollout", "status", FOLLOWER, f"--timeout={TIMEOUT_S}s")
-    say("the corrected S3 key has reached the follower")
+    for workload in (FOLLOWER, f"statefulset/{NAME}"):
+        release.kubectl("rollout", "status", workload, f"--timeout={TIMEOUT_S}s")
+    say("the corrected S3 key has reached the follower, which opens the cluster")
     until("it reaches the tools", partial(_in_tools, release, "stele backup verify BACKUP"))
     doctor.wait_until_passes(release, shell)
 

@@ -796,12 +796,16 @@ def test_exactly_one_of_eight_concurrent_take_requests_gets_the_document(client,
     ],
     ids=lambda fault: getattr(fault, "__name__", None) or fault[9:12].decode(),
 )
-def test_take_request_is_never_retried_if_its_response_is_unusable(client, proxy, fault):
+def test_take_is_resent_after_an_unusable_response_only_if_it_is_repeatable(client, proxy, fault):
     """The create leaves an idle connection, on which HTTP libraries may resend by themselves."""
     created = client.create("secret")
     proxy.script.append(fault)
-    assert failure(client.take({"id": created["id"]})) == ("take-outcome-unknown", "unknown")
+    lost = client.take({"id": created["id"]}, repeatable=False)
+    assert failure(lost) == ("take-outcome-unknown", "unknown")
     assert len(proxy.requests) == 2
+    created = client.create("another")
+    proxy.script.append(fault)
+    assert client.take({"id": created["id"]})["content"] == "another"
 
 
 def test_take_request_is_retried_only_if_the_error_says_nothing_was_written(driver, proxy):
@@ -811,7 +815,7 @@ def test_take_request_is_retried_only_if_the_error_says_nothing_was_written(driv
         expected = ("not-found" if is_retried_at_the_same_server(listed) else code, "not_applied")
         if listed.outcome != "not_applied":
             expected = ("take-outcome-unknown", "unknown")
-        assert failure(driver.take({"id": ID})) == expected, code
+        assert failure(driver.take({"id": ID}, repeatable=False)) == expected, code
 
 
 def test_take_request_goes_to_another_server_if_the_connection_fails(driver, proxy, closed_port):
@@ -823,7 +827,7 @@ def test_take_request_goes_to_another_server_if_the_connection_fails(driver, pro
 
 def test_take_request_uses_the_whole_deadline_instead_of_the_per_attempt_timeout(driver, proxy):
     driver.connect(proxy.url, try_timeout_s=5)
-    assert driver.take({"id": ID}).code == "not-found"
+    assert driver.take({"id": ID}, repeatable=False).code == "not-found"
     assert int(proxy.requests[-1].headers["stele-timeout-ms"]) > 5000
 
 

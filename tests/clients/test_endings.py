@@ -57,7 +57,8 @@ def test_requests_of_a_client_are_recognised_when_they_arrive_again(reusing, cli
     assert (status, again.get("generation", 0), again["checksum"]) == (201, 0, stored["checksum"])
     for field in ("created_at", "delete_at"):
         assert datetime.fromisoformat(again[field]) == datetime.fromisoformat(str(stored[field]))
-    status, again = send(reusing, "POST", take.target, dict(take.headers))
+    assert send(reusing, "POST", take.target, dict(take.headers))[1]["content"] == "once"
+    status, again = send(reusing, "POST", take.target, dict(take.headers) | {"prefer": ""})
     assert (status, again["cause"], again["outcome"]) == (410, "taken", "applied")
     assert client.take({"key": name})["content"] == "next"
 

@@ -252,6 +252,8 @@ class Session(msgspec.Struct, gc=False, eq=False):
     def merge(self, other: Self) -> None:
         """Merge the entries of another token from the same request into this session."""
         entries: dict[bytes, SessionEntry] = {}
+        # Times are in seconds. Within one, only its place in a token shows how recent an entry is.
+        places: dict[bytes, int] = {}
         for rows in (self.encoded_client_entries, other.encoded_client_entries):
             for at in range(0, len(rows), _ENTRY_STRUCT.size):
                 document_id, entry = rows[at : at + DOCUMENT_ID_BYTES], _unpack_entry(rows, at)
@@ -259,7 +261,10 @@ class Session(msgspec.Struct, gc=False, eq=False):
                 if before is not None:
                     entry = _merge_entries_of_id(document_id, before, entry)
                 entries[document_id] = entry
-        newest = sorted(entries.items(), key=lambda item: (-item[1].observed_at_s, item[0]))
+                places[document_id] = max(at, places.get(document_id, at))
+        newest = sorted(
+            entries.items(), key=lambda item: (-item[1].observed_at_s, places[item[0]], item[0])
+        )
         self.encoded_client_entries = b"".join(_pack_entry(*item) for item in newest)
 
     @property

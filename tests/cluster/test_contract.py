@@ -121,8 +121,9 @@ def test_session_can_be_resumed_from_its_token(client):
     with client.session(session.token):
         found, gone = client.get_many([kept.id, deleted.id])
     assert (found.content, type(gone)) == ("kept", stele.Deleted)
-    with client.session("AAAA"), pytest.raises(stele.InvalidSession):
-        client.get(kept.id)
+    with client.session("AAAA") as damaged:
+        assert client.get(kept.id).content == "kept"
+    assert damaged.token not in ("", "AAAA")
 
 
 def test_responses_have_the_documented_headers(url):

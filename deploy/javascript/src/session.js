@@ -1,5 +1,6 @@
 /** @import { Json, Operation, Reply } from "./types.js" */
 import { SteleError } from "./errors.js";
+import { PRINTABLE_ASCII } from "./requests.js";
 
 // A read with this field sends no tokens, and its result counts only if it has this state.
 const expectedState = Symbol("expectedState");
@@ -24,28 +25,67 @@ export function needsTokens(operation, { document, problem }) {
   return Boolean(isAboutDocument) && stateOf(document ?? problem) !== operation[expectedState];
 }
 
+/**
+ * Return the distinct tokens that fit into a header of this length, preferring the first ones.
+ * @param {string[]} tokens
+ * @param {number} charsLeft
+ */
+function fitting(tokens, charsLeft) {
+  /** @type {string[]} */
+  const chosen = [];
+  for (const token of new Set(tokens)) {
+    if (chosen.length === Session.TOKENS_MAX || token.length >= charsLeft) continue;
+    chosen.push(token);
+    charsLeft -= token.length + 1;
+  }
+  return chosen;
+}
+
 /** Stores the session tokens of the most recently used documents, for read-your-writes. */
 export class Session {
   static DOCUMENTS_MAX = 1024;
   // A server accepts this many tokens in a request. A token covers this many documents too.
   static TOKENS_MAX = 32;
   static HEADER_CHARS_MAX = 6000;
+  // `token` has room for two large tokens, and fits a cookie.
+  static PASSED_CHARS_MAX = 3700;
   // Tokens by id, or by "key KEY" until the id is known. Concurrent requests leave several. `state`
   // is what all of them record: a result with that same state cannot be older.
   /** @type {Map<string, { tokens: string[], state?: string }>} */
   #seen = new Map();
   /** @type {Map<string, string>} */
   #ids = new Map();
+  // A session that continues another sends that one's tokens with every request.
+  #inherited;
+  // Such a session also sends and passes on the tokens that no later response includes, so that
+  // each response sums up all before it.
+  #latest;
+
+  constructor(token = "") {
+    const parts = token.split(",").map((part) => part.trim());
+    const valid = parts.filter((part) => PRINTABLE_ASCII.test(part));
+    this.#latest = this.#inherited = fitting(valid, Session.PASSED_CHARS_MAX);
+  }
+
+  /** A string from which another client can continue this session. */
+  get token() {
+    if (this.#latest.length) return this.#latest.join();
+    const newestFirst = [...this.#seen.values()].reverse().flatMap(({ tokens }) => tokens);
+    return fitting(newestFirst, Session.PASSED_CHARS_MAX).join();
+  }
 
   /** @param {Operation[]} operations */
   tokensFor(operations) {
+    const needed = this.#neededTokens(operations);
+    return fitting([...needed, ...this.#latest], Session.HEADER_CHARS_MAX);
+  }
+
+  /** @param {Operation[]} operations */
+  #neededTokens(operations) {
     const newestFirst = operations.flatMap((operation) =>
       expectedState in operation ? [] : (this.#seen.get(this.#nameOf(operation))?.tokens ?? []),
     );
-    let charsLeft = Session.HEADER_CHARS_MAX;
-    return [...new Set(newestFirst)]
-      .slice(0, Session.TOKENS_MAX)
-      .filter((token) => (charsLeft -= token.length + 1) >= 0);
+    return fitting([...this.#inherited, ...newestFirst], Session.HEADER_CHARS_MAX);
   }
 
   /**
@@ -58,7 +98,7 @@ export class Session {
     const batches = [];
     let tokens = new Set();
     for (const operation of operations) {
-      const own = operation instanceof SteleError ? [] : this.tokensFor([operation]);
+      const own = operation instanceof SteleError ? [] : this.#neededTokens([operation]);
       for (const token of own) tokens.add(token);
       const isTooLong = own.length && [...tokens].join().length >= Session.HEADER_CHARS_MAX;
       const isFull = (batches.at(-1)?.length ?? countMax) === countMax;
@@ -106,6 +146,10 @@ export class Session {
   record(documents, { headers, sessionTokens }) {
     const token = headers.get("Stele-Session");
     if (!token) return;
+    if (this.#inherited.length) {
+      const unsent = this.#latest.filter((other) => !sessionTokens.includes(other));
+      this.#latest = fitting([token, ...unsent], Session.PASSED_CHARS_MAX);
+    }
     for (const [operation, id, state] of documents.slice(-Session.TOKENS_MAX)) {
       const key = operation.key ?? operation.idempotency_key;
       const oldName = this.#nameOf(operation),
@@ -126,6 +170,9 @@ export class Session {
 
   /** @param {string[]} rejected */
   forget(rejected) {
+    if (this.#inherited.some((token) => rejected.includes(token))) {
+      this.#latest = this.#inherited = [];
+    }
     for (const [name, { tokens }] of this.#seen) {
       if (tokens.some((token) => rejected.includes(token))) this.#seen.delete(name);
     }

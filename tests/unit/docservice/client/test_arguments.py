@@ -21,7 +21,6 @@ from docservice.client.errors import (
     InvalidHeader,
     InvalidId,
     InvalidQuery,
-    InvalidSession,
 )
 from docservice.client.wire import Answer
 
@@ -155,14 +154,14 @@ def test_client_generates_an_idempotency_key_if_the_given_one_is_empty(transport
         assert asyncio.run(client.get(ID)).id == ID, "a loop that is closed holds it no more"
 
 
-def test_malformed_session_token_is_rejected_and_malformed_traceparent_is_dropped(transport):
-    """The token fails like any invalid token, but tracing must never fail a request."""
+def test_malformed_session_token_and_traceparent_are_dropped(transport):
+    """Both may come from an end user, and must not fail the request."""
     client = AsyncClient(URL)
     with client.session("one,\n two\n") as session:
         assert session.token == "one,two"
-    for token in ("caf\xe9", "a\nb", "a\x00"):
-        with pytest.raises(InvalidSession), client.session(token):
-            pass
+    for token in ("caf\xe9", "a\nb", "a\x00", "\ud800", "x" * 7000, None):
+        with client.session(token) as session:
+            assert not session.token
     transport.run(lambda client: client.create("a"), traceparent=lambda: "caf\xe9")
     assert len(transport.sent) == 1
     assert "traceparent" not in transport.headers

@@ -183,6 +183,29 @@ async def test_suspend_counts_against_the_lease(cluster):
     await cluster.calm()
 
 
+@simulated(settings_of(partitions=4), seeds=2)
+async def test_pause_after_the_check_of_a_lease_lets_no_later_read_through(cluster):
+    document_id = await document(cluster, "a3")
+    cluster.cut_off("a3")
+    states = cluster.nodes["a3"].serving.replica.states
+
+    def check_and_pause(partition):
+        del states.has_read_lease
+        assert states.has_read_lease(partition)
+        cluster.pause("a3")
+        return True
+
+    states.has_read_lease = check_and_pause
+    earlier = asyncio.ensure_future(read(cluster, "a3", document_id, SAFE))
+    await cluster.delete("a1", document_id, write=SAFE)
+    later = asyncio.ensure_future(read(cluster, "a3", document_id, SAFE))
+    await asyncio.sleep(0.01)
+    cluster.resume("a3")
+    # The earlier read began before the delete, so it may return the document.
+    assert (await earlier, await later) == ("found", "unavailable")
+    await cluster.calm()
+
+
 @_no_repairs_for_hints
 @simulated(settings_of(**_NO_HINTS), seeds=2)
 async def test_replica_that_may_have_lost_the_tombstone_grants_no_lease(cluster):

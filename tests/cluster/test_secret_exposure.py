@@ -324,7 +324,7 @@ COMMANDS = {
     "erase": ("NAME --dry-run --tenant TENANT", f"--subject {SUBJECT} --dry-run --tenant TENANT"),
     "export": ("- --with-ids", "- --format csv", f"- --subject {SUBJECT} --tenant TENANT"),
     "load": ("--with-ids NAME.jsonl",),
-    "backup": ("backup", "verify backup --live"),
+    "backup": ("./backup", "verify backup --live"),
     "restore": ("backup",),
     "audit": ("disks guess",),
     "secret take": ("NAME --purpose login --tenant TENANT",),

@@ -26,5 +26,10 @@ class Edit(NamedTuple):
     upgrade_step: str
 
 
-DIFFERENCES: Final[tuple[Difference, ...]] = ()
+DIFFERENCES: Final[tuple[Difference, ...]] = (
+    Difference(
+        "take with *, one lost response: was failure *, and is success",
+        "To keep no taken document in memory",
+    ),
+)
 EDITS: Final[tuple[Edit, ...]] = ()

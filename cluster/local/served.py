@@ -3,7 +3,7 @@
 Only ``stele serve`` runs the follower, and checks a directory against its backup. So:
 
 1. If a service runs that command, the node is started and stopped through the service.
-2. Otherwise ``stele up`` and ``stele start`` run the node in the background, with a warning.
+2. Otherwise ``stele up`` and ``stele start`` run it in the background, unless it has a backup.
    Commands that repair the node leave its start to the operator.
 """
 
@@ -21,7 +21,7 @@ from cluster.directory import FIRST_NODE, ClusterDirectory
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import processes
 from cluster.runner import Service, remove_serve_options
-from cluster.terminal import print_stderr, print_text
+from cluster.terminal import print_text
 from kvnode.runtime.paths import exists
 
 _START_TIMEOUT_S: Final = 300.0
@@ -66,15 +66,13 @@ def starting_in_background(var: ClusterDirectory) -> Iterator[None]:
     """Apply the module's rules to a block that starts the node without ``stele serve``."""
     if var.service:
         raise CommandError(f"the service stele runs {FIRST_NODE}. Start it with `stele up`.")
-    command, has_follower = var.rewrite_command("stele up"), var.served_backup is not None
+    if var.served_backup is not None:
+        raise CommandError(
+            f"{FIRST_NODE} was not started, because it serves no client without its backup's "
+            f"follower. Start both with {var.rewrite_command('stele up')}."
+        )
     yield
     remove_serve_options(var.root)
-    if has_follower:
-        print_stderr(
-            f"stele: {FIRST_NODE} now runs without its backup, which only `stele serve` updates "
-            f"and checks. To get it back, run {var.rewrite_command('stele down')}, and then "
-            f"{command}."
-        )
 
 
 @contextmanager

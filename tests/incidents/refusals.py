@@ -165,9 +165,8 @@ def start_of_what_runs_already(site):
 @incident("background", "serve", quick="serve")
 def served_node_started_in_the_background(site):
     site.stop("a1")
-    warning = site.stele("start", "a1").partition("To get it back")[2]
-    for command in commands_in(warning):
-        site.follow(command)
+    (command,) = commands_in(site.stele("start", "a1", exit_code=1))
+    site.follow(command)
 
 
 @incident("service", "service")

@@ -54,6 +54,8 @@ def test_application_keeps_its_data_from_a_first_node_to_three_hosts(tmp_path):
     url, credentials = f"https://{_FIRST}:8080", "/var/lib/stele/cluster.credentials"
     lines = [
         f"mount --bind {tmp_path} /mnt; cd /mnt",
+        # A backup must not be on the file system of the data.
+        "mkdir backup; mount -t tmpfs share backup",
         Path(__file__).with_name("hosts.sh").read_text(),
         f"mkdir program; echo {shlex.quote(_INSTALLER)} > program/stele.pyz; new_host {_FIRST}",
         on_first(

@@ -84,7 +84,7 @@ REASONS = {
     " error would also stop the node or the retries.": """
         backup.restore.startup.set_up_keys commands.backup.warn_of_loss
         commands.backup_follow._print_problem commands.serve._announce
-        commands.serve_host._set_up_keys local.served.starting_in_background
+        commands.serve_host._set_up_keys
     """,
     "The directory has its own data and key, and a node must start although its backup is "
     "away. The follower compares the two, and closes a node that is behind.": """

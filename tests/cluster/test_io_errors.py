@@ -72,7 +72,7 @@ def run(host, failing, *words):
 
 @with_strides
 def test_backup(host, stride):
-    host.start()
+    host.start(*BACKUP)
     keys, numbers = (host.root / "var/backup.key").read_text(), count()
     host.stele("backup", "./own", "--allow-same-disk")
 
@@ -95,7 +95,7 @@ def test_backup(host, stride):
 @pytest.mark.parametrize("command", ["backup verify", "restore"])
 def test_reading_a_backup(host, command, stride):
     """The output has the number of documents, so a success must print what it always prints."""
-    host.start()
+    host.start(*BACKUP)
     host.stele("backup", "./own", "--allow-same-disk")
     outputs = []
 

@@ -81,7 +81,7 @@ def test_outcome_is_unknown_if_a_wrapper_of_fetch_ignores_the_abort(proxy):
     program = """
 globalThis.fetch = (url, init) => send(url, { ...init, signal: undefined });
 const client = new Stele(urls, { ...patient, tryTimeoutMs: 100 });
-await assert.rejects(client.take({ key }), { code: "take-outcome-unknown" });
+await assert.rejects(client.take({ key }, { repeatable: false }), { code: "take-outcome-unknown" });
 """
     with full_listener() as listener:
         run(program, url_of(listener), proxy.url)

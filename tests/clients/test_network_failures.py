@@ -28,8 +28,8 @@ def test_call_fails_over_exactly_if_that_is_safe(driver, failure, sent, once, ot
             once if is_sent_once(method) else others
         ]
         code = "take-outcome-unknown" if method.endswith("take") else "no-response"
-        # A secret's take is repeated, unless a server that stalls uses up the short deadline.
-        is_resent = method == "secrets.take" and failure == "reset after sending"
+        # A take is repeated, unless a server that stalls uses up the short deadline.
+        is_resent = method.endswith("take") and failure == "reset after sending"
         return {
             "alone": "unknown" if sent == "yes" else "not_applied",
             "error": None if fails_over or is_resent else [code, "unknown"],

@@ -78,7 +78,7 @@ async def test_error_and_its_causes_show_no_key_or_content(url, fault):
             await client.put(SECRET, key=KEY)
             proxy.script.append(fault)
             with pytest.raises(stele.TakeOutcomeUnknown) as raised:
-                await client.take(key=KEY)
+                await client.take(key=KEY, repeatable=False)
     assert revealed_by("".join(traceback.format_exception(raised.value))) == []
 
 

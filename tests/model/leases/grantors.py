@@ -92,8 +92,11 @@ def _load(grantor):
 
 
 def _save(grantor, grants):
+    # Each request during a probation starts a term, so the states would never end. A probation
+    # begins with the process here, so the holder knows none of those terms, and they are all alike.
+    count = 0 if grantor.is_on_probation else grants._revocation_counts[HOLDER]
     return grantor._replace(
-        revocation_count=grants._revocation_counts[HOLDER],
+        revocation_count=count,
         granted_until_s=grants._granted_until_s[HOLDER],
     )
 

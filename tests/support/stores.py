@@ -73,7 +73,7 @@ class MemoryStore(standin.MemoryStore):
     def take(self, document_id, record, deadline_s, done, wait=None, claim=b""):
         self.writes.append(("take", document_id, deadline_s))
         options = WriteOptions(self.copies // 2 + 1, sloppy=False, quorum_in_each_region=True)
-        take = partial(super().take, document_id, record, deadline_s)
+        take = partial(super().take, document_id, record, deadline_s, claim=claim)
         start_and_report(self._after_gate(options, take, wait), done)
 
     async def _after_gate(self, options, call, wait):

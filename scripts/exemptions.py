@@ -34,6 +34,12 @@ EXEMPTIONS: Final = {
         "A region that has received neither the document nor the delete accepts a `PUT`, and the "
         "delete then removes that document too.",
     ),
+    "distant_delete": Exemption(
+        "a create, but no put, loses to a delete of its key that only other regions had",
+        "reference/consistency.md",
+        "**A delete also removes a create of its key** in a region that the delete has not reached "
+        "yet.",
+    ),
     "unnoticed_delay": Exemption(
         "a take or a delete starts late, after a delay in the network or a very short pause",
         "reference/consistency.md",

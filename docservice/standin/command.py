@@ -65,6 +65,6 @@ def main() -> None:
             parser.exit(1, f"{parser.prog}: {error.strerror}; choose another --port, or omit it\n")
         print(json.dumps({"url": url, "token": url.token}), flush=True)
         while True:
-            # Unlike a wait for a lock, a sleep is interrupted by Ctrl-C on every system. It is short,
-            # because a signal that the server's thread receives is handled only after it.
+            # Unlike a wait for a lock, a sleep is interrupted by Ctrl-C on every system. It is
+            # short, because a signal that the server's thread receives is handled only after it.
             time.sleep(0.1)

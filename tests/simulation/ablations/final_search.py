@@ -118,7 +118,8 @@ async def replay_stores_a_blind_tombstone(original, *arguments, **options):
     partial(tests.test_erasing_a_key_erases_the_copies_of_its_earlier_documents, 0),
 )
 async def id_of_a_copy_depends_on_its_date(node, tenant, document_id, record):
-    return recovery._id_of_copy(node, tenant, document_id, record.created_at_ms), None
+    cluster_id = bytes.fromhex(node.settings.cluster_id)
+    return recovery.id_of_copy(cluster_id, tenant, document_id, record.created_at_ms), None
 
 
 @instead(

@@ -241,6 +241,11 @@ class _Key:
             self.document_id,
             document.create.created_at_ms,
         ) in self.evidence.listed_conflicts
+        missed_deletes = [
+            op
+            for op, tombstone, stored_s in self._deletes_stored(document)
+            if stored_s <= at_s and not self._must_find_delete(document, op, tombstone)
+        ]
         return self.exempt(
             conflict=any(
                 is_listed
@@ -248,12 +253,12 @@ class _Key:
                 or winner.create.content == document.create.content
                 for winner in self._winners(document, at_s)
             ),
-            unseen_delete=any(
-                stored_s <= at_s
-                and self._is_unseen(op, document, rivals)
-                and not self._must_find_delete(document, op, tombstone)
-                for op, tombstone, stored_s in self._deletes_stored(document)
+            # The create may be the retry of one that was sent before the delete, so it must lose.
+            distant_delete=any(
+                all(not one.by_key and self._are_apart(op, one) for one in document.origins)
+                for op in missed_deletes
             ),
+            unseen_delete=any(self._is_unseen(op, document, rivals) for op in missed_deletes),
             weak_write=document.is_weak and any(self._may_displace(r, document) for r in rivals),
             regional_reuse=any(
                 rival.generation >= max(document.generation, 1)

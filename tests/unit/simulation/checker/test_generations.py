@@ -218,6 +218,12 @@ LOST_IN_B = read(40, via="b1")
 VERDICTS = {
     "conflict": [put(X), IN_B, LOST_IN_B],
     "unseen_delete": [put(BRIEF), delete(1, BRIEF), IN_B, LOST_IN_B],
+    "distant_delete": [
+        put(BRIEF),
+        delete(1, BRIEF),
+        (replace(IN_B[0], by_key=False), IN_B[1]),
+        LOST_IN_B,
+    ],
     "regional_reuse": [put(BRIEF), put(Y), delete(11, BRIEF, via="b1"), read(15, Y, via="b1")],
     # A first document that had expired explains nothing.
     None: [put(BRIEF), IN_B, LOST_IN_B],

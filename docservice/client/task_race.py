@@ -19,7 +19,8 @@ class TaskRace:
 
     def start(self, attempt: Coroutine[Any, Any, None], racer: Racer) -> None:
         racer.wake = self._wake
-        task = self._loop.create_task(attempt)
+        # An eager task sends its request at once, and not in the next iteration of the loop.
+        task = asyncio.Task(attempt, loop=self._loop, eager_start=True)
         task.add_done_callback(self._wake)
         self._tasks.append(task)
 

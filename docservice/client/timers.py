@@ -65,12 +65,6 @@ class PatientTimeout:
         if is_own and kind is asyncio.CancelledError:
             raise TimeoutError
 
-    def move_to(self, at_s: float) -> None:
-        """Change the time of the timeout, unless it has expired or its block has ended."""
-        if at_s != self._at_s and not self._has_expired and hasattr(self, "_timer"):
-            self._timer.cancel()
-            self._at_s, self._timer = at_s, PatientTimer(at_s, self._expire)
-
     def _expire(self) -> None:
         self._has_expired = True
         self._task.cancel()

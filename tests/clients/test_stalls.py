@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 DEADLINE_S = 1.0
 PYTHON = f"""
-import asyncio, sys, aiohttp, stele
+import asyncio, sys, stele
 client = stele.CLIENT(sys.argv[1], deadline_s={DEADLINE_S})
 print(RUN(client.take(sys.argv[2])).content)
 """

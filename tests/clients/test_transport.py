@@ -10,7 +10,7 @@ from docservice.client.wire import Request
 
 
 async def test_delete_that_reached_a_server_before_it_died_has_an_unknown_outcome():
-    """Regression: aiohttp repeats a DELETE, and the refused second connection hid the first."""
+    """Regression: the transport repeated a DELETE, and its refused connection hid the first."""
     received = []
 
     async def respond_once_and_die(reader, writer):

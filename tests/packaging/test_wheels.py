@@ -136,7 +136,7 @@ def test_client_wheel_contains_no_server_files(wheels):
     assert wheels[CLIENT].read("stele-client.pth").decode() == "stele-client\n"
     declared = map(Requirement, metadata(wheels[CLIENT]).get_all("Requires-Dist"))
     markers = {item.name: item.marker and str(item.marker) for item in declared}
-    assert markers == {"aiohttp": None, "msgspec": None, "authlib": 'extra == "authlib"'}
+    assert markers == {"msgspec": None, "authlib": 'extra == "authlib"'}
 
 
 @pytest.mark.parametrize("name", PROJECTS)

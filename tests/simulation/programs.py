@@ -3,7 +3,7 @@
 Rules
 -----
 1. The client is the shipped one, with its retries, deadlines, keys and bulk calls. Only its
-   connector is simulated, and its randomness comes from the seed.
+   connections are simulated, and its randomness comes from the seed.
 2. Each document of a call is an operation of the history. The client does not tell which node has
    answered, or how many replicas. So an operation belongs to the machine of the test, and counts
    as many replicas as its level requires; of a sloppy write, none.
@@ -15,12 +15,10 @@ import asyncio
 import hashlib
 from uuid import UUID
 
-import aiohttp
 import pytest
 
-from docservice.client import AsyncClient, How, NewDocument, SteleError, errors, wire
+from docservice.client import AsyncClient, How, NewDocument, SteleError, errors, transport, wire
 from docservice.client.model import CreatedDocument, Document
-from docservice.client.transport import HttpTransport
 from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, Unavailable, WriteTimeout
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record
@@ -51,27 +49,12 @@ _QUIET_S = (0.05, 1.5)
 _CUT_S = (0.1, 2.0)
 
 
-class _Connector(aiohttp.BaseConnector):
+class _Transport(transport.HttpTransport):
     """Opens connections to machines of the simulated network, by their names."""
 
-    async def _create_connection(
-        self,
-        req,
-        traces,
-        timeout,  # noqa: ASYNC109 (aiohttp's)
-    ):
-        host, port = req.url.host, req.url.port
-        try:
-            _, protocol = await self._loop.create_connection(self._factory, host, port)
-        except OSError as error:
-            raise aiohttp.ClientConnectorError(req.connection_key, error) from error
-        return protocol
-
-
-class _Transport(HttpTransport):
-    def __init__(self, connections_max):
-        super().__init__(connections_max)
-        self._session._connector = _Connector(limit=0, limit_per_host=connections_max)
+    async def _open_connection(self, server, _deadline_s):
+        connect = self._loop.create_connection
+        return (await connect(transport._Connection, server.host, server.port))[1]
 
 
 class Programs(Trouble):

@@ -303,7 +303,7 @@ def test_only_adapters_perform_io(imports):
 def test_the_client_imports_no_server_code(imports):
     """Users of the client must not have to install a storage engine."""
     used = {b.split(".")[0] for a, b in imports if within(a, ["docservice.client"])}
-    assert used - sys.stdlib_module_names == {"aiohttp", "msgspec", "docservice"}
+    assert used - sys.stdlib_module_names == {"msgspec", "docservice"}
     assert all(
         within(b, ["docservice.client"])
         for a, b in imports

@@ -217,7 +217,7 @@ class Holders:
 
     def _load(self, holder, connected=GRANTORS):
         self._connected, self._tombstone = connected, holder.tombstone
-        self._states.aside_count = int(holder.is_aside)
+        self._states.aside_count = self._states._requested_aside_count = int(holder.is_aside)
         for peer, values in zip(self._peers, holder.peers, strict=False):
             for name, value in zip(_PEER_FIELDS, values, strict=True):
                 setattr(peer, name, value)

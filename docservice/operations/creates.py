@@ -145,15 +145,16 @@ class Creates:
         wanted: Sequence[NewDocument],
         options: WriteOptions,
         deadline_s: float,
-        session: Session,
+        sessions: Sequence[Session],
         get_log_fields: GetLogFields = dict,
         wait: ClientWait | None = None,
     ) -> Sequence[CreateSuccess | StoreError]:
-        """Create several documents for one client, and return a result or an error for each.
+        """Create several documents of one request, and return a result or an error for each.
 
         Args:
             wanted: At most BATCH_RECORDS_MAX documents. Either each has a different idempotency
                 key, or none has a key.
+            sessions: The session of each.
             wait: If any of them has subjects.
         """
         if wanted and wanted[0].key is not None:
@@ -163,13 +164,13 @@ class Creates:
         try:
             prepared = [
                 self._check_home(new) or self._precheck_create(ready, options, session) or ready
-                for new, ready in zip(wanted, documents, strict=True)
+                for new, ready, session in zip(wanted, documents, sessions, strict=True)
             ]
         except Unavailable as error:
             return [error] * len(wanted)
         batches: list[list[_CreateBatchItem]] = []
         batch_bytes = 0
-        for document in prepared:
+        for document, session in zip(prepared, sessions, strict=True):
             if not isinstance(document, StoreError):
                 size = len(document.content) + len(document.attributes)
                 if not batches or batch_bytes + size > BATCH_BYTES_MAX:

@@ -103,6 +103,10 @@ class Driver:
         """Run calls of the form (method, argument, options), and return their results."""
         raise NotImplementedError
 
+    def together(self, *calls):
+        """Like ``concurrently``, but an event loop starts all calls in one iteration."""
+        return self.concurrently(*calls)
+
 
 class PythonDriver(Driver):
     new_client = stele.Client
@@ -189,6 +193,25 @@ class _AsyncClientInThread:
 
 class AsyncPythonDriver(PythonDriver):
     new_client = _AsyncClientInThread
+
+    def together(self, *calls):
+        blocking = self._client
+
+        async def result(coroutine):
+            try:
+                return _plain(await coroutine)
+            except stele.SteleError as error:
+                return _plain(error)
+
+        async def gather(coroutines):
+            return await asyncio.gather(*map(result, coroutines))
+
+        self._client = blocking._client
+        try:
+            coroutines = [self._call(name, given, dict(options)) for name, given, options in calls]
+        finally:
+            self._client = blocking
+        return blocking._run(gather(coroutines))
 
 
 def _token_function(tokens):

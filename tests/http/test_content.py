@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from docservice.http.handlers import bulk as bulks
+from docservice.http.handlers.call import BULK_READ_BYTES_MAX
 from kvnode.model.codec import encode
 from kvnode.store import BATCH_BYTES_MAX
 from kvnode.topology.settings import DocumentSettings, HttpSettings
@@ -150,7 +151,7 @@ async def test_bulk_read_stops_fetching_once_the_response_is_full():
         read = [result for result in results if result["status"] == 200]
         assert len(read) == bulks.RESPONSE_BYTES_MAX // 1_000_000
         assert {result["problem"]["code"] for result in results[len(read) :]} == {"response-full"}
-        assert served.store.arrived - before <= len(read) + bulks.IN_FLIGHT_BYTES_MAX // 1_000_000
+        assert served.store.arrived - before <= len(read) + BULK_READ_BYTES_MAX // 1_000_000
 
 
 def test_bulk_read_of_the_maximum_number_of_2_kib_documents_fits_the_response_size_limit():

@@ -88,7 +88,9 @@ class FormerHost(NodeMachine):
         self._cluster.labels.by_content[content] = Label(DEFAULT_TENANT, ())
         operation.answer = NoAnswer(f"{self.name} had another disk")
         deadline_s = self.clock.monotonic_s() + TIMEOUT_S
-        creating = self.documents.create_all([NewDocument(content)], options, deadline_s, Session())
+        creating = self.documents.create_all(
+            [NewDocument(content)], options, deadline_s, [Session()]
+        )
         task = self.loop.spawn(self.process, creating)
         await asyncio.wait([task, self.gone], return_when=asyncio.FIRST_COMPLETED)
         operation.answered_s = self._cluster.now_s()

@@ -65,7 +65,7 @@ async def test_operator_finds_a_tenants_document_by_its_client_visible_id(cluste
         [NewDocument("theirs")],
         WriteOptions(quorum=3, sloppy=False),
         machine.clock.monotonic_s() + 1.0,
-        Session(),
+        [Session()],
     )
     created = made.document_id
     serving = cluster.nodes["a2"].serving

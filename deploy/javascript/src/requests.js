@@ -71,7 +71,7 @@ export function setsChosenKey({ method, operation, operations = [] }) {
  * @returns {Request}
  */
 export function onlyCreates(request) {
-  if (request.path !== BULK_PATH) return request;
+  if (request.path !== BULK_PATH || request.standsFor) return request;
   return bulkRequest((request.operations ?? []).filter(({ op }) => op === "create"));
 }
 
@@ -83,7 +83,8 @@ export function onlyCreates(request) {
  * @param {Call} call
  * @returns {Kind}
  */
-export function kindOf({ method, path, headers }, { consistency }) {
+export function kindOf(request, { consistency }) {
+  const { method, path, headers } = request.standsFor ?? request;
   const isPut = method === "PUT" && !headers?.["If-None-Match"];
   const isCreate = method === "POST" && ["/documents", BULK_PATH, SECRETS_PATH].includes(path);
   return (isPut || isCreate) && consistency !== "each_quorum" ? "stores" : "others";
@@ -113,15 +114,41 @@ export function requestFor(operation) {
  * @returns {Request}
  */
 export function bulkRequest(operations) {
-  /** @type {(value: Json) => boolean} */
-  const accepts = (value) =>
-    Array.isArray(value?.results) &&
-    value.results.length === operations.length &&
-    value.results.every((/** @type {Json} */ result) => Number.isInteger(result?.status));
+  const accepts = hasResults(operations.length);
   const headers = uniqueKeyHeaders(operations);
   if (operations.some(({ op }) => op === "delete"))
     headers["Stele-Generation"] = UNKNOWN_GENERATION;
   return { method: "POST", path: BULK_PATH, body: { operations }, headers, operations, accepts };
+}
+
+/**
+ * Return the bulk request for the encoded operations of several calls like the one of `single`.
+ * @param {Request} single
+ * @param {string[]} encoded
+ * @returns {Request}
+ */
+export function combinedRequest(single, encoded) {
+  const { headers } = bulkRequest([/** @type {Operation} */ (single.combinesAs)]);
+  return {
+    method: "POST",
+    path: BULK_PATH,
+    headers: { ...headers, "Content-Type": "application/json", "Stele-Combined": "true" },
+    bytes: `{"operations":[${encoded.join()}]}`,
+    accepts: hasResults(encoded.length),
+    hedgeAs: single.hedgeAs,
+    standsFor: single,
+  };
+}
+
+/**
+ * @param {number} count
+ * @returns {(value: Json) => boolean}
+ */
+function hasResults(count) {
+  return (value) =>
+    Array.isArray(value?.results) &&
+    value.results.length === count &&
+    value.results.every((/** @type {Json} */ result) => Number.isInteger(result?.status));
 }
 
 /** @param {(Operation | SteleError)[]} operations */

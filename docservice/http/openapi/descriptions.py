@@ -168,6 +168,12 @@ BULK: Final = Description(
         components.GENERATION_PARAMETER,
         components.TTL_PARAMETER,
         header_parameter("Prefer", components.UNIQUE_KEY_DESCRIPTION),
+        header_parameter(
+            "Stele-Combined",
+            "`true` marks the operations as separate calls that are safe to repeat. The metrics "
+            "count each, and a load balancer may send the request again. Each create needs a key, "
+            "and each delete needs Stele-Generation.",
+        ),
     ],
     {
         "200": Success(

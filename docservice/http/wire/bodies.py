@@ -143,6 +143,13 @@ _Generation = Annotated[
 _CreatedAt = Annotated[
     Timestamp, Meta(description="With generation, the created_at of the document to delete.")
 ]
+_OwnSession = Annotated[
+    str,
+    Meta(
+        description="The operation's own session tokens, instead of the header Stele-Session. "
+        "Empty for a new session."
+    ),
+]
 _DocumentIdString = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
 _LookupKey = Annotated[
     str,
@@ -171,6 +178,7 @@ class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
     reuse_expired_key: _ReuseFlag | UnsetType | None = UNSET
     subject_hashes: _SubjectHashes | UnsetType | None = UNSET
     subject_key_id: _SubjectKeyId | UnsetType | None = UNSET
+    session: _OwnSession | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_valid_key(self.idempotency_key)
@@ -185,6 +193,7 @@ class _RawAttributes(msgspec.Struct):
 class _IdOrKeyOperation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op"):
     id: _DocumentIdString | UnsetType | None = UNSET
     key: _LookupKey | UnsetType | None = UNSET
+    session: _OwnSession | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_valid_key(self.key)
@@ -321,6 +330,8 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     document: Document | UnsetType = UNSET
     #: The error, if the operation failed.
     problem: Problem | UnsetType = UNSET
+    #: The next token of an operation that has its own session.
+    session: str | UnsetType = UNSET
 
 
 class BulkResponse(msgspec.Struct, frozen=True, kw_only=True):

@@ -251,7 +251,11 @@ _CREATE_FIELD_CHECKS: Final[Mapping[str, _FieldCheck]] = {
     "attributes": _check_attributes,
     "subjects": _check_strings,
 }
-_ID_OR_KEY_CHECKS: Final[Mapping[str, _FieldCheck]] = {"id": _check_string, "key": _check_key}
+_ID_OR_KEY_CHECKS: Final[Mapping[str, _FieldCheck]] = {
+    "id": _check_string,
+    "key": _check_key,
+    "session": _check_string,
+}
 _FIELD_CHECKS_BY_OPERATION: Final[Mapping[str, Mapping[str, _FieldCheck]]] = {
     "create": {
         **_CREATE_FIELD_CHECKS,
@@ -259,6 +263,7 @@ _FIELD_CHECKS_BY_OPERATION: Final[Mapping[str, Mapping[str, _FieldCheck]]] = {
         "reuse_expired_key": _check_boolean,
         "subject_hashes": _check_strings,
         "subject_key_id": _check_string,
+        "session": _check_string,
     },
     "get": _ID_OR_KEY_CHECKS,
     "delete": {

@@ -22,6 +22,7 @@ from urllib.parse import unquote_plus
 
 from docservice.http.server.messages import Headers, RequestRefused
 from docservice.http.wire.headers import (
+    COMBINED_HEADER,
     CONSISTENCY_PARAMETERS,
     CREATED_AT_HEADER,
     GENERATION_HEADER,
@@ -49,6 +50,7 @@ _HEADER_ADVICE: Final = {
     "/objects, send the ETag in If-Match",
     CREATED_AT_HEADER: "it limits only a single delete on /documents; a bulk delete has the field "
     "'created_at'",
+    COMBINED_HEADER: "it applies only to a bulk request",
     IDEMPOTENCY_KEY: "a take can't be repeated, and a bulk request has the 'idempotency_key' field "
     "in each operation",
     REQUEST_NONCE: "it identifies only a take, a withdrawal or a PUT; send an Idempotency-Key "

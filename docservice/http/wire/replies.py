@@ -85,6 +85,8 @@ class Reply(Response, gc=False):
     is_traced: bool = False
     #: For the metrics, what a request has done to a secret, or the code of its error.
     secret_outcome: str = ""
+    #: The method, route and status of each call in a combined request, which the metrics count.
+    calls: tuple[tuple[str, str, int], ...] = ()
 
     def request_id(self) -> str:
         """Return the value of the X-Request-Id header."""

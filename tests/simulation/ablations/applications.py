@@ -31,8 +31,8 @@ def chosen_key_is_created_without_an_election(options, _):
     return options
 
 
-@instead(Dispatch, "add_second_copy", "only a1 has it", _SINGLE_COPY)
-async def single_copy_is_not_repeated(self, send):
+@instead(Dispatch, "_add_second_copy", "only a1 has it", _SINGLE_COPY)
+async def single_copy_is_not_repeated(self):
     """A client accepts a create that only a node which is cut off has stored."""
 
 

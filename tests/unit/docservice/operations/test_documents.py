@@ -68,7 +68,9 @@ class World:
 
     def create_all(self, wanted, session=None):
         options = self.service.default_quorums.write
-        return done(self.service.create_all(wanted, options, 1.0, session or Session()))
+        return done(
+            self.service.create_all(wanted, options, 1.0, [session or Session()] * len(wanted))
+        )
 
     def read(self, document_id, session=None):
         options = self.service.default_quorums.read

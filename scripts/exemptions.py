@@ -168,8 +168,7 @@ EXEMPTIONS: Final = {
     "quarantined": Exemption(
         "a real node's files hold an erased document whose own id is orphaned in its quarantine",
         "reference/consistency.md",
-        "The node therefore keeps the copy until the document expires or you erase the document by "
-        "its id.",
+        "The node quarantines that copy, and never serves it.",
     ),
     "returning_rival": Exemption(
         "a returning replica gives up its record of a key for that of a replica that stayed",

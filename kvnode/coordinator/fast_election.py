@@ -51,6 +51,9 @@ _REPLICAS_MAX: Final = 3
 _HEDGE_DELAY_FACTOR: Final = 2
 #: A node with slower commits holds full elections, which need not wait for its own disk.
 _COMMIT_S_MAX: Final = 0.05
+#: But each key then costs the nodes about this much more time, so a batch accepts slower commits.
+#: Otherwise an overload that slows the commits would triple the work.
+_FULL_ELECTION_S: Final = 0.004
 
 
 def allows_fast_election(plan: WritePlan) -> bool:
@@ -112,7 +115,7 @@ class KeyElections:
             or CURRENT_SPAN.get() is not None
             or not allows_fast_election(plan)
             or context.clock_guard.is_wrong
-            or disk.expected_commit_s() > _COMMIT_S_MAX
+            or disk.expected_commit_s() > _COMMIT_S_MAX + _FULL_ELECTION_S * (len(records) - 1)
             or self._writes.admission_error(plan, options.quorum) is not None
         ):
             return [None] * len(records)

@@ -135,3 +135,16 @@ async def test_two_takes_of_one_document_never_share_a_token(cluster):
     takes = cluster.nodes["a1"].serving.coordinator._fast_takes
     first, other, rival = map(takes._shared_token, ([b"a"], [b"b"], [b"c", b"a"]))
     assert first == other != rival, "two takes of one document share a token"
+
+
+@simulated(SIX)
+async def test_slow_commits_do_not_give_each_key_of_a_batch_its_own_election(cluster):
+    await asyncio.sleep(CAUGHT_UP_S)
+    for machine in cluster.nodes.values():
+        machine.commit_latency_s = 0.06, 0.06
+    key = cluster.keys_of(*OWNERS)
+    await create_all(cluster, "a1", [next(key)])
+    sent = requests_of(cluster, "a1")
+    at_once(cluster, "a1")
+    await create_all(cluster, "a1", [next(key) for _ in range(16)])
+    assert {op for op, _ in sent} == {Op.ACCEPT_FIRST}

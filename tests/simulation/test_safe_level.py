@@ -14,6 +14,7 @@ from kvnode.replica.hints import Hints
 from kvnode.replica.read_leases import LEASE_S, LeaseGrants
 from kvnode.rpc import transport
 from kvnode.rpc.handshake import FEATURES, SAFE_LEVEL_FEATURE
+from kvnode.rpc.operations import Op
 from kvnode.topology.layout import RebalancePhase, start_raising_copies
 from kvnode.topology.settings import DocumentSettings, HintSettings
 from tests.simulation.catching_up import caught_up, staying_behind
@@ -21,6 +22,7 @@ from tests.simulation.clients import SAFE, id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
 from tests.simulation.sickness import hang_disk, heal_disk
+from tests.simulation.support.interception import intercept
 from tests.simulation.support.reads import leased, read
 
 #: Without hints, only a repair brings a replica the tombstone that it has missed.
@@ -489,3 +491,20 @@ async def test_erasure_waits_for_each_region_that_is_reachable(cluster, ending):
     with pytest.raises(DocumentDeleted):
         await cluster.read("b1", created.document_id, read=SAFE)
     assert cluster.nodes["b2"].stored(created.document_id).create is None
+
+
+@pytest.mark.slow
+@simulated(replace(settings_of(30, partitions=256), initial_placement="grouped"), seeds=1)
+async def test_node_of_a_large_cluster_gets_all_its_leases_from_one_peer(cluster):
+    await caught_up(cluster)
+    node, asked = cluster.nodes["a1"], []
+    states = node.serving.replica.states
+    intercept(cluster, "a1", Op.READ_LEASE, lambda send, peer: (asked.append(peer), send()))
+    owned = [*filter(states.owns, range(256))]
+    for step in range(200):
+        if step == 100:
+            asked.clear()
+        leased = node.process.context.copy().run(lambda: [*filter(states.has_read_lease, owned)])
+        await asyncio.sleep(0.02)
+    assert (leased, len(set(asked))) == (owned, 1)
+    assert len(asked) <= 10

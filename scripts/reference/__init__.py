@@ -1,9 +1,9 @@
 """Generates the manual's reference pages from the code: ``make reference``.
 
-    commands.py          every command and option of ``stele``
+    commands.py          every command of ``stele``
     settings.py          every key of the cluster file
     headers.py           the HTTP API's headers and query parameters
-    troubleshooting.py   every finding and alert
+    troubleshooting.py   every finding
     markdown.py          tables and paragraphs
     commonjs.py          the JavaScript client's types for CommonJS
 

@@ -33,9 +33,9 @@ from kvnode.views.templates import Severity
 from scripts.kubernetes import runbook, unprovoked
 from scripts.kubernetes.release import TREE
 from scripts.kubernetes.shell import advice_in
-from scripts.reference.troubleshooting import EXAMPLE_VALUES, EXAMPLE_VALUES_BY_KIND
 from tests.incidents.findings import ESCALATING
 from tests.support.backups import write_backup
+from tests.support.findings import EXAMPLE_VALUES, EXAMPLE_VALUES_BY_KIND
 
 RELEASE = Release("docs", "prod")
 CLUSTER_ID, LOST_ID = "ab" * 16, "5e" * 16

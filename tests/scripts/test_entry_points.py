@@ -273,7 +273,7 @@ def test_reference_rewrites_its_pages(python, tmp_path):
             ignore=shutil.ignore_patterns("__pycache__", "node_modules"),
         )
     page = "docs/reference/commands.md"
-    (tmp_path / page).write_text((ROOT / page).read_text().replace("| `--", "| `--outdated-"))
+    (tmp_path / page).write_text((ROOT / page).read_text().replace("| `stele", "| `old"))
     assert (tmp_path / page).read_text() != (ROOT / page).read_text()
     python("-m", "scripts.reference")
     assert (tmp_path / page).read_text() == (ROOT / page).read_text()

@@ -1,12 +1,9 @@
 """The generated pages of the manual match the code."""
 
-import re
-
 import pytest
 
 from kvnode.views.catalog import FINDING_TYPES_BY_CODE
 from scripts.reference import PAGES, render
-from scripts.reference.troubleshooting import RULES
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -15,12 +12,6 @@ def test_generated_reference_page_is_up_to_date(page):
     assert is_current, f"{page} is out of date; run `make reference`"
 
 
-def test_troubleshooting_explains_every_finding_and_alert():
+def test_troubleshooting_explains_every_finding():
     text = render(next(page for page in PAGES if page.name == "troubleshooting.md"))
-    names = [
-        *FINDING_TYPES_BY_CODE,
-        *re.findall(r"alert: (\w+)", RULES.read_text(encoding="utf-8")),
-    ]
-    assert [name for name in names if f"| `{name}` |" not in text] == []
-    # The text for a finding whose template needs a value that the page has no example for.
-    assert "newer release of stele" not in text
+    assert [code for code in FINDING_TYPES_BY_CODE if f"| `{code}` |" not in text] == []

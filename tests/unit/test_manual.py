@@ -103,5 +103,5 @@ def test_only_one_page_names_earlier_releases_and_formats():
     earlier = re.compile(r"(?i)\breleases?\s+0\.\d|\bformat\s+\d\b(?!\.\d)")
     pages = [README, *DOCS.glob("*.md"), *DOCS.glob("reference/*.md")]
     naming = {page.name for page in pages if earlier.search(page.read_text("utf-8"))}
-    # These two pages are generated from the help and the findings, which also serve upgrades.
-    assert naming - {"commands.md", "troubleshooting.md"} == {"earlier-releases.md"}
+    # That page is generated from the findings, which also serve upgrades.
+    assert naming - {"troubleshooting.md"} == {"earlier-releases.md"}

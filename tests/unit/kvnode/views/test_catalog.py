@@ -22,8 +22,8 @@ from kvnode.views.pasting import (
     rewrite_commands_for_cluster,
 )
 from kvnode.views.rejections import ADVICE_BY_REJECTION
-from scripts.reference.troubleshooting import EXAMPLE_VALUES, EXAMPLE_VALUES_BY_KIND
 from tests.prometheus.deployed import alerts
+from tests.support.findings import EXAMPLE_VALUES, EXAMPLE_VALUES_BY_KIND
 
 NODES = [
     NodeSettings(
@@ -102,6 +102,13 @@ def all_advice(style, skipped):
                 yield describe_finding(finding, style).advice
     for advice in ADVICE_BY_REJECTION.values():
         yield rewrite_commands_for_cluster(advice, style)
+
+
+def test_every_finding_can_be_described_with_the_example_values():
+    """A template that lacks a value is taken for that of a newer release."""
+    for code in FINDING_TYPES_BY_CODE:
+        message = describe_finding(make_finding(code, "a1", **EXAMPLE_VALUES))
+        assert "newer release of stele" not in f"{message.symptom} {message.advice}", code
 
 
 @pytest.mark.parametrize("way", [*LOCAL_STYLES, *HOST_STYLES])

@@ -95,7 +95,7 @@ redis:
   port: 6379
 
 upgrade:
-  # Set this to the new cluster format (see docs/reference/earlier-releases.md) to enable the new
+  # Set this to the new cluster format (see docs/reference/upgrading.md) to enable the new
   # release's features.
   # It runs `stele upgrade finalize`, after which you cannot roll back to the previous image.
   finalizeFormat: 0

@@ -54,7 +54,7 @@ def too_old_peer_rejection(peer: str) -> ConnectionRejection:
     reason = (
         f"{peer} runs a release before {OLDEST_PEER_RELEASE}: upgrade all nodes to "
         f"{OLDEST_PEER_RELEASE} first, or stop them all and upgrade them together (see "
-        "docs/reference/earlier-releases.md#from-an-earlier-release)"
+        "docs/reference/upgrading.md#from-an-earlier-release)"
     )
     # Older releases know this code, and advise an upgrade of one release at a time for it.
     return ConnectionRejection(reason, HandshakeRejection.PROTOCOL_VERSION)

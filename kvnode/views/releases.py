@@ -9,7 +9,7 @@ import msgspec
 OLDEST_PEER_RELEASE: Final = "0.9"
 OUTDATED_RELEASE_ADVICE: Final = (
     f"upgrade all nodes to {OLDEST_PEER_RELEASE} first, or stop them all, upgrade them and start "
-    "them again (see docs/reference/earlier-releases.md)"
+    "them again (see docs/reference/upgrading.md)"
 )
 
 

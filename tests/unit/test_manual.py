@@ -104,4 +104,4 @@ def test_only_one_page_names_earlier_releases_and_formats():
     pages = [README, *DOCS.glob("*.md"), *DOCS.glob("reference/*.md")]
     naming = {page.name for page in pages if earlier.search(page.read_text("utf-8"))}
     # That page is generated from the findings, which also serve upgrades.
-    assert naming - {"troubleshooting.md"} == {"earlier-releases.md"}
+    assert naming - {"troubleshooting.md"} == {"upgrading.md"}

@@ -15,9 +15,12 @@ Rules
    much as a short-lived document that is taken. It leaves a tombstone even if it expires, and is
    assumed to wait for its whole TTL.
 6. A node forwards a read if it does not store the document. A client with the URLs of all nodes
-   routes its reads to replicas, except for one read per node each time that its routes expire.
+   routes its reads to replicas, except for one read per node each time that its routes expire. So
+   routing saves little if each client reads less than one document per node and minute.
+7. A document occupies the disk until the first full hour after its expiry (``purge_bucket_s``). An
+   erased one does so until LevelDB compacts it. The key files reuse free space, but do not shrink.
 
-docs/reference/sizing.md explains the model.
+docs/reference/sizing.md has the model's accuracy and assumptions.
 """
 
 from math import exp

@@ -168,6 +168,7 @@ CHANGE_SETTINGS = _post("settings", lambda: settings.SettingsView)
 CLOCK = _get("clock", lambda: nodes.ClockView)
 CONFIRM_CLOCK = _post("clock/confirm", lambda: nodes.ClockView)
 UPGRADE = _get("upgrade", lambda: UpgradeView, _UPGRADE_TIMEOUT_S)
+#: Finalizes only up to the format whose number is the body, for ``stele restore``.
 RAISE_FORMAT = _post("upgrade/format", lambda: UpgradeView, _UPGRADE_TIMEOUT_S)
 FINALIZE_UPGRADE = _post("upgrade/finalize", lambda: UpgradeView, _UPGRADE_TIMEOUT_S)
 
@@ -178,17 +179,30 @@ RECOVER = _post("recover/{document_id}", lambda: nodes.RecoveredDocumentView)
 TENANT_RECOVER = _post(
     "tenants/{tenant}/recover/{document_id}", lambda: nodes.RecoveredDocumentView
 )
+#: Lists one page of the node's stored ids that were deleted in a period.
 RECOVERY_CANDIDATES = _post("recoveries/candidates", lambda: recovery.Candidates, _BACKUP_TIMEOUT_S)
+#: Recovers up to 100 of those ids, and returns each one's result.
 RECOVERIES = _erasure("recoveries", lambda: recovery.Recoveries)
+#: Searches all nodes for an ``id`` or a ``key`` of a ``tenant``, and changes nothing. With
+#: ``with_generation``, it also returns the key's newest generation.
 LOOKUP = _erasure("lookup", lambda: erasure.DocumentLookup)
 ERASE = _erasure("erase", lambda: erasure.ErasureReceipt)
+#: Erases up to 500 ``documents`` of a set. ``erasure`` is 32 random hexadecimal digits, the same
+#: for each ``page``, and pages are numbered from 0. With ``is_replay``, a key that is not found
+#: stays free.
 ERASE_DOCUMENTS = _erasure("erasures/documents", lambda: erasure.ErasedDocuments)
 ERASE_SUBJECT = _erasure("erasures/subject", lambda: erasure.ErasureStatus)
 ERASE_TENANT = _erasure("erasures/tenant", lambda: erasure.ErasureStatus)
+#: Checks up to 500 ``receipts`` of the HTTP API, and returns an error or "" for each.
 VERIFY_RECEIPTS = _erasure("erasures/verify", lambda: erasure.VerifiedReceipts)
+#: Verifies a subject's ``receipt``, and starts its erasure again with the original cutoff.
 REPLAY_ERASURE = _erasure("erasures/replay", lambda: erasure.ErasureStatus)
+#: For a set, pass ``pages`` after its last page: the nodes then erase the set from their files. If
+#: a node is ``interrupted``, send the pages again.
 ERASURE_STATUS = _erasure("erasures/status", lambda: erasure.ErasureStatus)
+#: The process's run, which is empty if its log is off, its number of lines, and its last lost line.
 ACCESS_LOG = _get("access-log", lambda: access_log.AccessLogState)
+#: Hashes an ``id``, a ``key`` or a ``subject`` of a ``tenant`` as the access log does.
 HASH_FOR_ACCESS_LOG = _post("access-log/hash", lambda: access_log.AccessHash)
 
 # Backups
@@ -209,22 +223,28 @@ ACCEPT_LOSS = _post("backup/accept-loss", lambda: follower.AcceptedLoss)
 # Nodes
 REPAIR = _post("repair", _job)
 TRUST = _post("trust", _job)
+#: Confirms the list of node keys that the node has rejected; 409 unless ``name`` is its first key.
 ADOPT_NODE_KEYS = _post("node-keys/{name}/adopt", _object)
 RESTART = _post("restart", _object)
 DRAIN = _post("nodes/{node}/drain", _job)
 END_DRAIN = _delete("nodes/{node}/drain", lambda: nodes.Readiness)
 LEAVE = _post("nodes/{node}/leave", _job)
 REPLACE = _post("nodes/{node}/replace", _job)
+#: Announces a node's new ``host``, ``http_port``, ``rpc_port`` and ``ops_port``.
 SET_ADDRESS = _post("nodes/{node}/address", _tokens)
 FORMER_DISKS = _get("former-disks", lambda: former_disks.FormerDisksView)
 CONFIRM_WIPED = _post("nodes/{node}/wiped", lambda: former_disks.FormerDisksView)
 
 # Layouts and regions
 LAYOUT = _get("layout", lambda: layout.LayoutView)
+#: Stages the nodes to ``add`` and ``remove``, and ``weights``. With ``add``, ``copies_up_to``
+#: raises the replication factor in the same change.
 STAGE_LAYOUT = _post("layout/stage", lambda: layout.StagedChanges)
 PLAN_LAYOUT = _post("layout/plan", lambda: layout.LayoutPlanView)
+#: Starts rebalancing to the plan's ``epoch``. The region's first member must receive it.
 COMMIT_LAYOUT = _post("layout/commit", _job)
 REVERT_LAYOUT = _post("layout/revert", lambda: layout.StagedChanges)
+#: Raises the replication factor to ``copies``. Each region's first member must receive it.
 RAISE_COPIES = _post("layout/copies", lambda: layout.RegionLayout)
 REGIONS = _get("regions", lambda: nodes.RegionsView)
 REGION_GONE = _post("gone/{region}", lambda: nodes.RegionsView)
@@ -233,11 +253,15 @@ REGION_BACK = _post("back/{region}", lambda: nodes.RegionsView)
 # Credentials and quotas
 TOKENS = _get("tokens", _tokens)
 ISSUE_TOKEN = _post("tokens", lambda: credentials.IssuedToken)
+#: Issues a token with the name, tenant, scopes and lifetime of ``token``, unless that was revoked.
 RENEW_TOKEN = _post("token-renewals", lambda: credentials.IssuedToken)
 REVOKE_TOKENS = _delete("tokens/{name}", _tokens)
 SET_QUOTA = _post("tenants/{name}", _tokens)
+#: Installs a ``certificate`` and its ``key``, both PEM, and returns the expiry as ``ends_s``.
 RENEW_CERTIFICATE = _post("certificate", _object)
+#: The process's stage of a rotation, its peers that lag, and the tokens that it accepted recently.
 CREDENTIALS = _get("credentials", lambda: credentials.CredentialsView)
+#: Installs a later stage of a rotation, which needs the CA's key.
 UPDATE_CREDENTIALS = _post("credentials", lambda: credentials.CredentialsView)
 
 

@@ -30,8 +30,8 @@ from docservice.client.retrying import ROUTING_CACHE_TTL_S
 from kvnode.topology.settings import NODES_MAX, SCRUB_INTERVAL_S, LifecycleSettings
 from kvnode.topology.watching import FULL_MESH_NODES_MAX
 
-#: Each coefficient has its unit and its source: a row of ``make bench``, ``make growth`` (the
-#: difference between 12 and 3 nodes) or ``make repair-cost``, or the section on large databases in
+#: Each coefficient has its unit and its source: a row of ``make bench`` or ``make growth`` (the
+#: difference between 12 and 3 nodes), or the section on large databases in
 #: docs/internals/performance.md. The costs of a read and a create vary from run to run, so they
 #: only approximate the saturated rows of ``make bench PEERS=1``. A test checks the difference.
 RESOURCE_COST_COEFFICIENTS: Final = {
@@ -49,7 +49,7 @@ RESOURCE_COST_COEFFICIENTS: Final = {
     "sealing": 65,  # bytes more for a sealed value and its sealing key; kvnode/storage/FORMAT.md
     "compressed": 0.51,  # compression ratio of text between regions; bench: regions
     "answer": 620,  # bytes of a response, besides the content
-    "rebuilt": 4_400,  # documents per second that a replacement node receives; repair-cost
+    "rebuilt": 4_400,  # documents per second that a replacement node receives; bench: repair
     "repair rate": 8 * 2**20,  # bytes per second; the default of antientropy.rate_bytes_per_s
     "erasure": 2 * 4096,  # bytes written in each second with an erasure: a page of each key file
     "amplification": 8,  # bytes written for each byte stored; bench: uploads

@@ -1,4 +1,4 @@
-"""Measures each kind of request while a node or a region is unreachable (``make failover``).
+"""Measures each kind of request while a node or a region is unreachable (``scripts.failover``).
 
 All requests go to node a1 of two regions with three nodes each, with default settings. A cell has
 the statuses of a kind's requests, and their median latency.

@@ -1,4 +1,4 @@
-"""Checks that a region returns to a backlog without serving anything stale (``make failover``).
+"""Checks that a region returns to a backlog without serving anything stale (``scripts.failover``).
 
 Region a is killed, and region b accepts the backlog. Clients of the load balancer then keep setting
 and erasing keys, before, during and after the return of region a. Each client checks that its next

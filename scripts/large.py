@@ -1,7 +1,7 @@
 """Sends documents of 1,000,000 random bytes through every path that copies records.
 
 After each step, the script compares checksums, and checks that the replicas have the documents on
-their own disks. Run it with ``make large-check``.
+their own disks. Run it with ``make faults NAME=large``.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Judges the history that a failed ``make chaos``, ``make keys`` or ``make takes`` has saved.
+"""Judges the history that a failed ``make chaos``, or run of ``keys`` or ``takes``, has saved.
 
 Exit codes: 0 no violation; 1 a violation; 2 bad arguments.
 """

@@ -61,7 +61,7 @@ def screenshot() -> None:
     try:
         _capture(Path(tempfile.gettempdir(), "stele"))
     except (ClusterError, FileExistsError) as error:
-        typer.echo(f"make screenshot: {error}", err=True)
+        typer.echo(f"screenshot: {error}", err=True)
         raise typer.Exit(1) from error
     typer.echo(f"{_PICTURE}: {_PICTURE.stat().st_size // 1024} KiB")
 

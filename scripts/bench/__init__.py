@@ -15,10 +15,7 @@
     secrets/       a login in Stele, Vault, PostgreSQL and Valkey, also while a server is killed
     node_hook/     keeps the nodes' first scrub out of the rounds
     ageing/        background work and logins in a cluster that has run for a month
-    erasure/       erasure beside cold data, and the requests that seal rows
-    backup.py      a full backup with and without encryption
-    rotation.py    the rotation of a node key
-    counting/      the Python calls and bytecodes of one request
+    erasure/       the requests that seal rows, and two checks of how erasure behaves
 
 ``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py``, ``subjects.py``,
 ``node_loss.py`` and ``growth.py`` start their own clusters. ``databases.py`` needs no cluster.

@@ -14,15 +14,12 @@ import msgspec
 import typer
 import uvloop
 
-from scripts.bench import backup, page_views, scaling
-from scripts.bench.ageing import codes, cold_reads, idle
-from scripts.bench.ageing.history import measure_history, measure_sweep
+from scripts.bench import page_views, scaling
+from scripts.bench.ageing.history import measure_history
 from scripts.bench.ageing.logins import measure_logins
 from scripts.bench.ageing.soak import measure_soak
-from scripts.bench.counting import table as counting
 from scripts.bench.databases import measure_databases
 from scripts.bench.erasure import requests as sealing
-from scripts.bench.erasure import table as erasure
 from scripts.bench.growth import measure_growth
 from scripts.bench.kinds import DEFAULT_CLUSTER, KINDS, Kind, with_baselines
 from scripts.bench.large import measure_large
@@ -34,7 +31,6 @@ from scripts.bench.regions import measure_regions
 from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
 from scripts.bench.results import ROOT, PageError, Table, is_in_docs, machine, write_to_docs
-from scripts.bench.rotation import measure_rotation
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
 from scripts.bench.routing import measure_routing
 from scripts.bench.secrets import measure as secrets
@@ -68,13 +64,7 @@ _TABLES: Final = {
     "scaling": list(scaling.ROWS_BY_NAME),
     "page-view": ["page-view"],
     "node-loss": ["node-loss"],
-    "codes": ["codes"],
-    "idle": ["idle"],
-    "cold-reads": ["cold-reads"],
-    "backup": ["backup"],
-    "erasure": ["erasure"],
     "sealing": [*sealing.ROWS_BY_NAME, sealing.START_ROW],
-    "calls": list(counting.ROWS_BY_NAME),
 }
 #: The tables that are measured if the command line names no row.
 _DEFAULT_TABLES: Final = ("default", "requests", "operations")
@@ -89,8 +79,6 @@ _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "growth": measure_growth,
     "routing": measure_routing,
     "history": measure_history,
-    "sweep": measure_sweep,
-    "rotation": measure_rotation,
     "logins": measure_logins,
     "large": measure_large,
     "uploads": measure_uploads,
@@ -129,7 +117,7 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         typer.Option(metavar="COMMIT", help="Compare this tree with another version."),
     ] = None,
     secure: Annotated[
-        bool, typer.Option("--secure", help="Also measure operations or codes with TLS and tokens.")
+        bool, typer.Option("--secure", help="Also measure operations with TLS and tokens.")
     ] = False,
     access_log: Annotated[
         bool, typer.Option("--access-log", help="Also measure sealing with the access log on.")
@@ -167,11 +155,20 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         Path, typer.Option(metavar="DIR", help="Directory for data and results (not on tmpfs).")
     ] = Path("bench"),
 ) -> None:
-    """Measure the throughput and the CPU cost of requests."""
+    """Measure the throughput and the CPU cost of requests.
+
+    Run it on an otherwise idle machine. The default tables are default, requests and operations.
+    docs/internals/performance.md describes most tables.
+
+    The table operations has reads, creates, deletes and bulk requests, beside a bare HTTP handler.
+    scaling has writes on three, six and twelve nodes, and sealing the requests that seal and open
+    rows. large has small reads beside 20 MB/s of large reads or creates. sessions has reads in
+    another region, with and without a session.
+    """
     _check_timed_run(latency, soak, rate)
     by_default = ["secrets", "peers"] if with_peers else _DEFAULT_TABLES
     if on_page and not with_peers:
-        by_default = ["scaling", "secrets", "peers", "default", "node-loss"]
+        by_default = ["secrets", "peers", "default", "node-loss"]
     names = _row_names(only or by_default, on_page=on_page)
     if against and (soak is not None or _STANDALONE_TABLES.keys() >= set(names)):
         raise typer.BadParameter("this benchmark measures only this tree; omit --against.")
@@ -219,36 +216,19 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         work.append(
             partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
         )
-    work += [
-        partial(measure, say=_say, versions=versions, rounds=rounds or default_rounds)
-        for name, measure, default_rounds in (
-            ("codes", partial(codes.measure_codes, secure=secure), codes.ROUNDS),
-            ("erasure", erasure.measure_erasure, erasure.ROUNDS),
-            ("page-view", page_views.measure_page_views, page_views.ROUNDS),
+    if "page-view" in names:
+        count = rounds or page_views.ROUNDS
+        work.append(
+            partial(page_views.measure_page_views, say=_say, versions=versions, rounds=count)
         )
-        if name in names
-    ]
-    work += [
-        partial(measure, versions=versions, rounds=rounds or default_rounds)
-        for name, measure, default_rounds in (
-            ("idle", idle.measure_idle, idle.ROUNDS),
-            ("cold-reads", cold_reads.measure_cold_reads, cold_reads.ROUNDS),
-        )
-        if name in names
-    ]
     if set(_TABLES["sealing"]) & set(names):
         sealed = partial(sealing.measure_requests, names=names, say=_say, access_log=access_log)
         work.append(partial(sealed, plan=plan(_SEALING), node_count=nodes or 3))
     elif access_log or nodes:
         option = "--access-log" if access_log else "--nodes"
         raise typer.BadParameter(f"{option} applies to the table sealing; add --only sealing.")
-    if "backup" in names:
-        count = plan((backup.ROUNDS, 0)).rounds
-        work.append(partial(backup.measure_backup, versions=versions, rounds=count))
     if "node-loss" in names:
         work.append(partial(measure_node_loss, versions=versions))
-    if counting.ROWS_BY_NAME.keys() & names:
-        work.append(partial(counting.measure_calls, names=names, versions=versions))
     work += [measure for name, measure in _STANDALONE_TABLES.items() if name in names]
     if latency is not None:
         work = [

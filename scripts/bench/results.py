@@ -21,7 +21,7 @@ import msgspec
 from kvnode.native import NO_CORE_WARNING, leveldb
 
 ROOT: Final = Path(__file__).parents[2]
-PAGES: Final = [ROOT / "docs/internals" / name for name in ("performance.md", "growth.md")]
+PAGES: Final = [ROOT / "docs/internals/performance.md"]
 _MEASURED_AT: Final = "Measured at "
 _MACHINE: Final = re.compile(r"<!-- machine -->(.*?)<!-- end of machine -->", re.DOTALL)
 _LIBRARIES: Final = ("aiohttp", "uvloop", "msgspec", "msgpack", "crc32c")

@@ -1,4 +1,4 @@
-"""Checks the reuse of keys under faults: ``make keys``.
+"""Checks the reuse of keys under faults: ``make faults NAME=keys``.
 
 The cluster has real nodes in two regions, and reuses deleted keys. HTTP requests go through the
 load balancer, and Redis commands to the nodes. In each *round*, clients race to set every key and
@@ -6,7 +6,8 @@ then to take it, until a take has won. The workload's checker judges all respons
 
 Costs are measured without faults, in many short *samples*: rounds of a few keys. First rounds, of
 new keys, are sampled at the start. At the end, last rounds alternate with more first rounds, so
-that each pair runs at the same speed of the machine.
+that each pair runs at the same speed of the machine. That comparison misses a cost that has grown
+for all keys, and the one with the start includes any change of speed. Costs fail no run.
 
 Exit codes: 0 no violation; 1 a violation or a failure; 2 bad arguments; 130 interrupted.
 """

@@ -1,4 +1,4 @@
-"""Checks read-once under faults, with eight racing takes per document: ``make takes``.
+"""Checks read-once under faults, with eight racing takes per document: ``make faults NAME=takes``.
 
 The cluster has real nodes in two regions. No document may ever have two winners. In a healthy
 cluster, and with one node down, each must have exactly one. After the last fault, all documents are

@@ -20,7 +20,7 @@ from scripts.corebuild.toolchain import BUNDLE, LANGUAGE_FLAGS, Toolchain
 
 _PROBE: Final = Path(__file__).with_name("probe.cc")
 _RELEASE_FLAGS: Final = ("-O2", "-g0", "-DNDEBUG", "-fwrapv", "-fno-rtti", "-fvisibility=hidden")
-#: The core parses input from the network. docs/internals/performance.md has the cost of these.
+#: The core parses input from the network. Libraries keep the flags of their distributor.
 _HARDENING_FLAGS: Final = (
     "-fstack-protector-strong",
     "-fstack-clash-protection",
@@ -53,7 +53,7 @@ class Compiler:
     """A toolchain with the flags of a release build.
 
     Args:
-        hardened: False omits the compiler's hardening flags, to measure their cost.
+        hardened: False omits the compiler's hardening flags, for builds with sanitizers.
     """
 
     def __init__(self, toolchain: Toolchain, options: Options, *, hardened: bool = True) -> None:

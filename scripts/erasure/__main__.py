@@ -1,4 +1,4 @@
-"""Verifies that erased and expired content is removed from every file: ``make erasure``."""
+"""Verifies that erased and expired content leaves every file: ``make faults NAME=erasure``."""
 
 import tempfile
 import time

@@ -7,6 +7,10 @@ The run first measures what an erasure costs. Each of the three erasures then st
 is down and region b is frozen, and another node is killed during it. Once all nodes are back, the
 receipt is replayed until it is complete, and all files are searched. A failed check does not stop
 the run.
+
+Each search has a positive control: it must find the documents of the next erasure in both regions
+and in the backup. At the end, every other document must be live on all its replicas and in the
+backup. Two million documents need about 5 GB of disk space.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Grows one secure host to three under load, as in docs/reference/clusters.md: ``make story``.
+"""Grows one secure host to three under load, as in docs/reference/clusters.md.
 
 After each step, ``stele doctor`` must report exactly the problems that remain. The next command is
 taken from its advice, or from an error message, wherever those give one. At the end all disks are

@@ -1,4 +1,4 @@
-"""Tests the Helm chart on a real Kubernetes cluster, under client load: ``make kubernetes``.
+"""Tests the Helm chart on a real Kubernetes cluster, under load: ``make faults NAME=kubernetes``.
 
     release.py     a release in a namespace, installed by Helm or by `kubectl apply`
     clients.py     starts the workload in a pod or on this machine
@@ -17,4 +17,8 @@
     unprovoked.py  the critical findings and the refusals that no scenario provokes, and why
 
 KUBECONFIG names the cluster. Each scenario creates its own namespaces, and deletes them at the end.
+
+Scenarios grow a cluster to five nodes or more, each of which requests half a CPU. On a smaller
+Kubernetes cluster, pass ``--values`` a file with ``resources: {requests: {cpu: 50m}}``. ``backup``,
+``behind``, ``incidents`` and ``disasters`` need ``--s3``; the upgrades need ``--previous``.
 """

@@ -32,7 +32,7 @@ Object = dict[str, Any]
 
 @dataclass(frozen=True)
 class Setup:
-    """The options of ``make kubernetes``."""
+    """The options of ``make faults NAME=kubernetes``."""
 
     image: str
     later: str

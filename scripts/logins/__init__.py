@@ -1,4 +1,4 @@
-"""Checks that logins with secrets outlast failures (``make failover``).
+"""Checks that logins with secrets outlast failures (``make faults NAME=failover``).
 
     events.py        the shipped clients with their defaults, through one event at a time
     application.py   the program that it runs; application.mjs is the same in JavaScript

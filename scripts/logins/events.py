@@ -1,4 +1,4 @@
-"""Runs both shipped clients through one event at a time (``make failover ONLY=clients``).
+"""Runs both shipped clients through one event at a time (``scripts.failover --only clients``).
 
 A Python and a JavaScript application run at once, one with the URLs of all nodes and one with that
 of Envoy. They then swap on a new cluster, because four applications would saturate two cores. Their

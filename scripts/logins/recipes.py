@@ -1,4 +1,4 @@
-"""Runs the guide's recipes while one node is hung or cut off (``make failover ONLY=recipes``).
+"""Runs the guide's recipes while one node is hung or cut off (``scripts.failover --only recipes``).
 
 The blocking, the asyncio and the JavaScript client run at once, with default settings. Each reaches
 the nodes by their URLs, through a TCP load balancer and through Envoy.

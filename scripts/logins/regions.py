@@ -1,4 +1,4 @@
-"""Checks that logins with secrets outlast the loss of a region (``make failover ONLY=logins``).
+"""Checks that logins outlast the loss of a region (``scripts.failover --only logins``).
 
 The *application* is one Python client with the load balancer's URL, and names no region. A login
 creates a secret, and takes it a moment later. In each case, one region is killed or hung, declared

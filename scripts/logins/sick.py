@@ -1,4 +1,4 @@
-"""Measures what applications feel while one node of three is sick (``make failover ONLY=sick``).
+"""Measures what applications feel while one node is sick (``scripts.failover --only sick``).
 
 A Python and a JavaScript application run at once. Each has four clients with the nodes' URLs and
 four with that of Envoy, which have default settings and are new in each case. Calls start on a

@@ -1,5 +1,8 @@
 """Overloads three nodes under a memory limit with documents of 1 MB, in several ways.
 
+For ten seconds, 250 clients per node read or write slowly, pipeline, request many documents at
+once, send at full speed, or take secrets, at each HTTP and Redis consistency level.
+
 A case passes if the nodes reject large requests, no node is killed, every small request succeeds,
 and each node accepts large documents within ten seconds after the load ends. The memory column is
 the peak of any node: its anonymous memory plus its socket buffers. This needs root, for cgroups.

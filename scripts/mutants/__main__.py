@@ -1,4 +1,4 @@
-"""The mutation testing command: ``python -m scripts.mutants``, ``make mutants``.
+"""The mutation testing command: ``python -m scripts.mutants``, ``make faults NAME=mutants``.
 
 The exit codes are pytest's. Surviving mutants and the time limit do not make it fail.
 """

@@ -1,4 +1,4 @@
-"""Runs failure scenarios on real processes: ``python -m scripts.scenarios``, ``make scenarios``.
+"""Runs failure scenarios on real processes: ``make faults NAME=scenarios``.
 
 Exit codes: 0 all passed; 1 a scenario failed; 2 bad arguments; 130 interrupted. In every case, all
 started processes are stopped, unless --keep is given.

@@ -1,6 +1,6 @@
 """Tests upgrades from earlier releases, which it builds from the git history.
 
-__main__.py   the list of checks: ``make upgrade-check``
+__main__.py   the list of checks: ``make faults NAME=upgrade``
 rolling.py    a cluster of the last release is upgraded and rolled back under load
 logins.py     logins with the clients of both releases during that upgrade
 large.py      twelve nodes are upgraded under load, and keep their partitions

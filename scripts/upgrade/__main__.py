@@ -1,4 +1,4 @@
-"""Runs the upgrade checks: ``make upgrade-check``."""
+"""Runs the upgrade checks: ``make faults NAME=upgrade``."""
 
 from collections.abc import Callable
 from functools import partial
@@ -71,7 +71,7 @@ def main(
             try:
                 passed = checks[name](directory, releases or Path(scratch), regions)
             except ClusterError as error:
-                typer.echo(f"upgrade-check: {error}", err=True)
+                typer.echo(f"upgrade: {error}", err=True)
                 passed = False
             say(f"upgrade from {name}: {'passed' if passed else 'FAILED'}")
             if not passed:
@@ -79,4 +79,4 @@ def main(
 
 
 if __name__ == "__main__":
-    run("upgrade-check", main)
+    run("upgrade", main)

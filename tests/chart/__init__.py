@@ -1,1 +1,1 @@
-"""Tests of the Helm chart's programs, without Kubernetes. `make kubernetes` uses a real cluster."""
+"""Tests of the Helm chart's programs, without Kubernetes. ``scripts.kubernetes`` uses a cluster."""

@@ -1,6 +1,6 @@
 """Messages in the chart's pods suggest what works with kubectl, and agree with the manual.
 
-`make kubernetes NAME=advice` runs such commands.
+`make faults NAME=kubernetes OPTIONS=advice` runs such commands.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Erased content leaves the files of real nodes. ``make erasure`` runs the full scenarios."""
+"""Erased content leaves the files of real nodes. ``scripts.erasure`` runs the full scenarios."""
 
 import json
 

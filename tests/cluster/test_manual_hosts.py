@@ -1,7 +1,7 @@
 """The guide's commands set up three hosts, and then operate, upgrade and back up the cluster.
 
 Loopback addresses stand in for the hosts, directories for their disks, and shell functions for SSH,
-systemd, Prometheus and the installer. ``make hosts`` tests the real installer.
+systemd, Prometheus and the installer. ``make faults NAME=hosts`` tests the real installer.
 """
 
 import json

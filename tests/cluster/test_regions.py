@@ -101,7 +101,7 @@ def test_region_that_was_declared_permanently_lost_rejects_requests_until_it_is_
 
 @pytest.mark.long
 def test_session_token_prevents_stale_cross_region_reads(two):
-    """This is a short run of what `make session-reads` measures.
+    """This is a short run of what `make bench ONLY=sessions` measures.
 
     For some seconds after a start or a pause, region b confirms every read with region a. The token
     shows its effect only once reads without it can miss.

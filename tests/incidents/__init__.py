@@ -1,7 +1,7 @@
 """Provokes incidents, follows the advice as printed, and checks that all is well afterwards.
 
     sites.py          a cluster with data and a followed backup, in each way of running
-    systemd_sites.py  the same on Debian under systemd, for ``make incidents``
+    systemd_sites.py  the same on Debian under systemd, for ``make faults NAME=incidents``
     findings.py       an incident for each critical finding
     refusals.py       an incident for each refusal of a start or a restore
     routine.py        the commands that must print no warning

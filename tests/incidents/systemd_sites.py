@@ -14,7 +14,7 @@ from tests.cluster.mixed import SITECUSTOMIZE
 from tests.incidents.sites import Site
 from tests.support.project import ROOT
 
-#: ``make incidents`` sets it to the directory that keeps Debian's image.
+#: ``make faults NAME=incidents`` sets it to the directory that keeps Debian's image.
 CACHE_VARIABLE = "STELE_GUIDE_CACHE"
 _SEPARATOR = "-- standard error --\n"
 

@@ -1,7 +1,7 @@
 """Runs the guide's commands from an installed wheel, with one application and its data throughout.
 
 The stages are a first node, one production host, its restore, and three hosts. Namespaces stand in
-for the hosts, and scripts for SSH and systemd (hosts.sh). `make guide` uses real ones.
+for the hosts, and scripts for SSH and systemd (hosts.sh). `make faults NAME=guide` uses real ones.
 """
 
 import shlex

@@ -1,4 +1,4 @@
-"""The Helm chart's rendered manifests. `make kubernetes` tests the chart on a cluster."""
+"""The Helm chart's rendered manifests. ``scripts.kubernetes`` tests the chart on a cluster."""
 
 import json
 import os

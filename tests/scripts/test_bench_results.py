@@ -64,7 +64,7 @@ def test_table_that_the_docs_do_not_show_is_saved_and_leaves_them_unchanged(tmp_
 def test_manual_has_a_marker_for_every_table_that_it_relies_on():
     """Otherwise a benchmark could run for minutes and have nowhere to write its table."""
     text = "".join(page.read_text() for page in PAGES)
-    names = "default", "scaling", "writes", "node-loss", "peers", "secrets", "latency", "processes"
+    names = "default", "routing", "writes", "node-loss", "peers", "secrets", "latency", "processes"
     for name in names:
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))
     assert lines_of("processes")[0]["nodes"] == 3

@@ -2,7 +2,6 @@
 
 from types import SimpleNamespace
 
-from scripts.bench.counting.table import Count, typical_counts
 from scripts.bench.peers.table import peers_line
 from scripts.bench.rounds import burst_size
 from scripts.bench.scaling import REQUESTS, ROWS_BY_NAME, scaling_line
@@ -32,9 +31,3 @@ def test_table_of_peers_names_the_stores_that_cost_less_than_stele():
     line = peers_line("read", [lane(*cost) for cost in costs.items()], [THIS_TREE, "old"])
     assert (line["x PostgreSQL"], line["x Valkey"]) == ("0.500 ± 0.000", "4.000 ± 0.000")
     assert line["Stele loses to"] == "Valkey"
-
-
-def test_counts_ignore_background_work_and_which_replica_was_busier():
-    first, busy, idle, noise = (Count(calls, 30 * calls) for calls in (5, 8, 2, 900))
-    samples = [[first, busy, idle], [first, idle, busy], [noise, busy, idle], [first, idle, noise]]
-    assert typical_counts(samples) == [first, busy, idle]

@@ -29,8 +29,6 @@ TIMEOUT_S = 1800
 SMALLEST_RUNS = {
     "bench": ("--only default --rounds 2 --requests 50 --documents 100", "|", ""),
     "bench.clients": ("--documents 20 --rounds 2", "`stele get`", ""),
-    "bench.erasure.cost": ("--documents 1000 --baseline-s 1", "after the erasure", ""),
-    "bench.erasure.tenant": ("--documents 1000 --baseline-s 1 --stall-s 60", "during the", ""),
     "chaos": ("--duration 5 --seed 0 --faults kill", "PASSED", ""),
     "chaos.keys": ("--keys 2 --rounds 4", "PASSED", "envoy"),
     "chaos.takes": ("--documents 20", "No document had two winners.", ""),
@@ -39,15 +37,12 @@ SMALLEST_RUNS = {
     "erasure": ("--deadline-s 20", "With a deadline of 20 s", ""),
     "erasure.scale": ("--documents 20000", "PASSED", ""),
     "failover": ("--only failback --backlog 100", "a region returns", "envoy"),
-    "hardening": ("", "| instructions per call |", "valgrind"),
     "hosts.story": ("", "the stolen file's access", ""),
     "large": ("--documents 4", "export and load: ok", ""),
     "logins.against": ("HEAD --rounds 1 --rate 10", "CPU µs", "node"),
     "mutants": ("--at kvnode/coordinator/quorum.py --count 1 --minutes 0.2", "mutant", ""),
     "package": ("", "dist/stele.pyz", ""),
     "programs": ("", "killed a1", "ccache haproxy npm"),
-    "programs.benchmark": ("--size 100 --rounds 2", "p99 ms", "redis-server redis-benchmark"),
-    "recovery.deletes": ("--documents 2000", "of the load", ""),
     "recovery.disasters": ("--count 1 --kills 1 --only directory --seed 0", "PASSED", ""),
     "recovery.losses": ("--count 4 --seed 0", "PASSED", "minio"),
     "recovery.rollbacks": ("--count 1 --faults 1 --seed 0", "PASSED", ""),
@@ -58,19 +53,19 @@ SMALLEST_RUNS = {
 }
 #: The scripts that have a test of their own in this file.
 SEPARATE_RUNS = {
-    "bench.erasure.isolation",
+    *("bench.erasure.exposure", "bench.erasure.isolation"),
     *("corebuild.conda_pin", "drill", "kubernetes", "memory", "reference"),
-    *("recovery.cost", "screenshot"),
+    "screenshot",
 }
 #: The remaining scripts, each with the file that runs it.
 RUN_BY = {
-    "bench.ageing.cold_database": "scripts/bench/ageing/cold_reads.py",
     "bench.bare": "scripts/bench/servers.py",
     "bench.page_view_worker": "scripts/bench/page_views.py",
     "corebuild": "Makefile",
     "corebuild.conda_install": "scripts/corebuild/conda.py",
+    "faults": "tests/scripts/test_faults.py",
     # It boots several hosts, and downloads Debian for them.
-    "guide": "Makefile",
+    "guide": "scripts/faults.py",
     "guide.application": "tests/packaging/test_guide.py",
     "hosts": "tests/cluster/test_chaos.py",
     "hosts.stolen": "scripts/hosts/story.py",
@@ -83,7 +78,6 @@ RUN_BY = {
     "programs.clients.django_login": "scripts/programs/scenarios.py",
     "programs.clients.redis_py": "scripts/programs/scenarios.py",
     "recheck": "tests/scripts/test_recheck.py",
-    "recovery.probe": "scripts/recovery/measured.py",
 }
 
 
@@ -187,10 +181,9 @@ def test_drill_restores_a_backup(python, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_erasure_benchmark_reports_its_tables(python):
+def test_sealing_benchmark_reports_its_table(python):
     sizes = "--rounds", "2", "--requests", "50", "--documents", "200", "--access-log"
-    output = python("-m", "scripts.bench", "--only", "erasure", "--only", "sealing", *sizes)
-    assert "| erase a person, s " in output
+    output = python("-m", "scripts.bench", "--only", "sealing", *sizes)
     assert "| create with subject, W=1 " in output
     assert "| start of a node " in output
     assert "| with log x without " in output
@@ -203,11 +196,7 @@ def test_erasure_benchmark_reports_its_tables(python):
     [
         ("history", "sweep per document"),
         ("logins", "deferred work"),
-        ("codes", "Stele, a secret"),
         ("secrets", "killed server: lost codes"),
-        ("sweep", "sweep per document"),
-        ("idle", "this tree"),
-        ("cold-reads", "this tree"),
     ],
 )
 def test_ageing_benchmark_reports_its_table(table, row, python):
@@ -220,13 +209,11 @@ def test_ageing_benchmark_reports_its_table(table, row, python):
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_follower_benchmark_reports_its_tables(python):
-    """Its targets for time are lifted, because a test must pass on a busy machine."""
-    limits = dict.fromkeys(("_GROWTH_MAX", "_NODE_RATIO_MAX", "_LAG_MAX_S"), TIMEOUT_S)
-    sizes = "--documents", "1000", "--records", "1000", "--rounds", "2", "--updates", "6"
-    output = python(*with_constants("recovery.cost", "main", _INTERVAL_S=1, **limits), *sizes)
-    for text in ("| an update at 1,000 documents", "| longest lag at 1,", "| layers |"):
-        assert text in output
+def test_exposure_check_reports_its_times(python):
+    """Its limit is lifted, because a test must pass on a busy machine."""
+    constants = {"_SECRETS": 2, "_EXPOSURE_MAX_S": TIMEOUT_S}
+    output = python(*with_constants("bench.erasure.exposure", "main", **constants))
+    assert "2 secrets were unreadable" in output
 
 
 @pytest.mark.long
@@ -293,7 +280,7 @@ def test_conda_packages_can_be_pinned(python, tmp_path):
 @pytest.mark.long
 @pytest.mark.needs("kubectl")
 def test_kubernetes_scenarios_start_and_report_an_unreachable_cluster(python, tmp_path):
-    """The scenarios themselves need a Kubernetes cluster and an image: ``make kubernetes``."""
+    """The scenarios themselves need a Kubernetes cluster and an image."""
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         server = f"http://127.0.0.1:{unused.getsockname()[1]}"

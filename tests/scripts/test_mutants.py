@@ -1,4 +1,4 @@
-"""The mutations of ``make mutants``: how they are generated, applied and reported."""
+"""The mutations of ``make faults NAME=mutants``: how they are generated, applied and reported."""
 
 import importlib.util
 import os

@@ -1,4 +1,4 @@
-"""The mutations that ``make mutants`` makes in the C++ core."""
+"""The mutations that ``make faults NAME=mutants`` makes in the C++ core."""
 
 import pytest
 

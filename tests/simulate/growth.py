@@ -3,7 +3,7 @@
 ``make growth`` runs this last.
 
 ``python -m tests.simulate.growth 4x25`` measures four regions of 25 nodes, and renews their lines
-in docs/internals/growth.md. Other sizes keep theirs.
+in docs/internals/performance.md#cluster-size. Other sizes keep theirs.
 
 Virtual time costs nothing, so only work counts: frames and their bytes, and calls of the nodes' own
 functions. CPU time would measure the simulator instead.

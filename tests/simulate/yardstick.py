@@ -1,4 +1,4 @@
-"""Measures how soon a search finds real bugs again: ``make yardstick``.
+"""Measures how soon a search finds real bugs again: ``make faults NAME=yardstick``.
 
 Each ablation in ``tests.simulation.ablations.fixes`` undoes one fix. The result for a fix is the
 CPU time of all histories until the first one fails with that ablation.

@@ -8,6 +8,8 @@ Rules
    kept until they are unused too.
 4. Whoever restores an old copy of a disk also finds the keys of that time, once the node has
    stopped for lack of them.
+5. A pass takes milliseconds, so random faults would rarely meet one. The kills, power cuts, read
+   errors and full disks here wait until a node is about to rewrap pages.
 """
 
 import asyncio

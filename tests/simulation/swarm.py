@@ -28,28 +28,41 @@ from tests.simulation.cluster import settings_of
 #: The share of the seeds that draw each feature. Only some presets have a feature with a share of
 #: 0, so that the seeds in the corpus keep their histories.
 SHARES = {
-    # Clients.
+    # Clients. They create, read, delete and take documents by id, or use keys.
     "documents": 0.25,
     "keys": 0.45,
     "redis": 0.4,
     "sessions": 0.15,
     "each_quorum": 0.25,
+    # Most new documents name a home, and one more client takes them, at once and much later.
     "homes": 0.7,
+    # A client creates a document with a key, and at once reads it by id in another region.
     "lookups": 0,
+    # These use the Python client over HTTP.
     "programs": 0.12,
+    # Applications fetch a subject's documents.
     "subject_reads": 0.4,
+    # Clients create, take, query and withdraw secrets: in races, forged, and around the expiry.
     "secrets": 0.25,
-    # With "safe", the clients name no level.
+    # The clients name no level, and others read through every machine around each delete.
     "safe": 0,
-    # Operators.
+    # Operators. They and applications erase sets, subjects and tenants (``erasers``).
     "erasures": 0.22,
+    # The code of ``stele backup`` and ``stele restore`` runs against the live cluster.
     "backups": 0.2,
+    # A follower keeps a backup current under its own faults, and a new cluster restores it.
     "following": 0,
+    # That backup is compacted, outlives its tombstones, and is restored onto old disks.
     "aging": 0,
+    # Live settings are set and unset, including ``reuse_deleted_keys``.
     "settings": 0.2,
+    # Nodes join and leave.
     "layouts": 0.1,
+    # The replication factor rises from 1 or 2 to 3 or 4.
     "copies": 0.03,
+    # The cluster has format 7 until an operator upgrades one node.
     "finalizing": 0.1,
+    # Node keys are rotated, with mistakes (``key_operators``).
     "own_keys": 0.06,
     # The cluster. With "purges", retention times are seconds. With "drain", the history lasts until
     # every deleted document has left every disk.
@@ -61,27 +74,45 @@ SHARES = {
     "drain": 0.15,
     "hints_alone": 0.05,
     "no_hints": 0.25,
-    # Faults. With "twice", the cluster has to converge in between. With "long", faults go on
-    # for several retention times.
+    # Faults. Processes, links, disks and clocks fail and recover.
     "transient": 0.75,
+    # Each fault lasts 8 to 16 s.
     "long_outages": 0.12,
+    # Two nodes cannot reach each other for 8 to 16 s.
     "broken_link": 0.15,
+    # Replicas are destroyed, one machine at a time.
     "disks": 0.25,
+    # Replicas stay away beyond the retention.
     "absences": 0.15,
+    # Pages or whole key files are corrupted, lost or rolled back, or cannot grow.
     "key_files": 0.7,
+    # Reads of key files or tables fail for up to 7 s, on one node or all. That excuses no loss.
     "read_errors": 0.2,
+    # Key files cannot grow while power cuts use up their free slots, in the end on all nodes.
     "full_disks": 0.08,
+    # One, most or all clocks are wrong by 40 s, 5 h or a year, for up to 30 s.
     "clocks": 0.2,
+    # Replaced hosts come back with an old disk.
     "returns": 0.05,
+    # Regions are cut off, slow or without power.
     "region_faults": 0.5,
+    # A region serves all clients and fails. They move to another region, and back.
     "failover": 0.5,
+    # A region is cut off between the votes for its reuse of a key and the commit.
     "interruptions": 0.3,
+    # Regions are declared gone, and readmitted.
     "gone": 0.2,
+    # A node is paused during the take or the withdrawal of a secret.
     "stalled_takes": 0.4,
+    # At the end, all disks are lost and a backup is restored.
     "total_loss": 0.15,
+    # The cluster has to converge between two rounds of faults.
     "twice": 0.05,
+    # Faults go on for several retention times.
     "long": 0.1,
+    # One node at a time has a slow, hung or full disk, loses packets, or stalls.
     "sickness": 0,
+    # Cuts, resets and pauses of 0.1 to 1.5 s, which end before any node has noticed them.
     "flicker": 0,
 }
 #: The features that bring faults other than sickness, or that move or remove records.

@@ -1,4 +1,4 @@
-"""Crashes operations at successive steps. ``make crash-points`` tries every step."""
+"""Crashes operations at successive steps. ``make faults NAME=crash-points`` tries every step."""
 
 import os
 

@@ -4,8 +4,5 @@ cluster.py   a cluster whose databases are filled as if it were old
 hook.py      counts the CPU time of each background service in its nodes
 history.py   how background work grows with the history
 logins.py    the whole life of logins and sessions, deferred work included
-codes.py     the whole life of a login code, by recipe
-idle.py      the CPU time and the wake-ups of a cluster without requests
-cold_reads.py, cold_database.py    whether reads make LevelDB rewrite its tables
 soak.py      logins for an hour, and whether memory, disk and latency level off
 """

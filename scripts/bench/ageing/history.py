@@ -113,19 +113,6 @@ async def measure_history(directory: Path, tombstones: int | None) -> Table:
     return Table("history", [*results.lines()], [*method, *notes])
 
 
-async def measure_sweep(directory: Path, in_bucket: int | None) -> Table:
-    """Measure only the rows about removal. Raises ClusterError."""
-    notes, results = list(machine(directory)), _Results()
-    in_bucket = in_bucket or _BUCKET_RECORDS_MAX
-    await _removals(directory, in_bucket, results)
-    method = (
-        f"All is {in_bucket:,} records in each bucket, on one node with {_SWEPT_PARTITIONS} "
-        f"partitions. Each figure and ratio is the median of {_ROUNDS} interleaved rounds."
-    )
-    rows = [{name: cell for name, cell in row.items() if name != "none"} for row in results.lines()]
-    return Table("sweep", rows, [method, *notes])
-
-
 async def _with_tombstones(directory: Path, count: int, results: _Results) -> None:
     with ExitStack() as running:
         clusters = {}

@@ -1,4 +1,4 @@
-"""Measures how long after a take's response a key on some replica's disk still opens the secret.
+"""Checks how long after a take's response a key on some replica's disk still opens the secret.
 
 The sealed values are copied from the ends of LevelDB's logs, and decrypted with the code of
 ``stele audit``. Searching all files would take longer than the time that is measured.
@@ -7,19 +7,26 @@ The sealed values are copied from the ends of LevelDB's logs, and decrypted with
 import os
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from secrets import token_hex
+from tempfile import TemporaryDirectory
 from typing import Final
+
+import typer
 
 from cluster.audit.sealed import Decrypter, Keys
 from cluster.key_sources import find_node_keys
 from docservice.client import Client, How
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
+from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
 
 _LOG_BLOCK_BYTES: Final = 32_768
 _LOG_HEADER_BYTES: Final = 7
+_SECRETS: Final = 9
+#: The manual promises about a second. The rest is for the disks' syncs and for polling.
+_EXPOSURE_MAX_S: Final = 2.0
 
 
 class _Disk:
@@ -66,7 +73,7 @@ def _last_used_block(log: Path) -> int:
     return 0
 
 
-def exposure_s(cluster: LocalCluster) -> float:
+def _exposure_s(cluster: LocalCluster) -> float:
     """Store and take a secret, and return how long it stays readable. Raises ClusterError."""
     secret, key = token_hex(16), f"secret/{token_hex(8)}"
     with ExitStack() as files, Client(cluster.http_urls) as client:
@@ -80,3 +87,26 @@ def exposure_s(cluster: LocalCluster) -> float:
         for disk in disks:
             disk.sync_keys()
         return time.monotonic() - taken_s
+
+
+def main() -> None:
+    """Take secrets from three nodes, and report how long their disks still reveal each one.
+
+    Exit code 1: a secret stayed readable for more than two seconds.
+    """
+    with (
+        TemporaryDirectory(prefix="stele-exposure-") as directory,
+        closing(LocalCluster(Path(directory), config="[storage]\nballast_bytes = 0\n")) as cluster,
+    ):
+        cluster.up()
+        exposures_s = [_exposure_s(cluster) for _ in range(_SECRETS)]
+    typer.echo(
+        f"{_SECRETS} secrets were unreadable {min(exposures_s):.2f} to {max(exposures_s):.2f} s "
+        "after their takes"
+    )
+    if max(exposures_s) > _EXPOSURE_MAX_S:
+        raise typer.Exit(1)
+
+
+if __name__ == "__main__":
+    run("exposure", main)

@@ -1,4 +1,4 @@
-"""Measures what one tenant's erasures cost another tenant: ``make erasure-cost ONLY=isolation``.
+"""Checks what one tenant's erasures cost another tenant: ``make faults NAME=isolation``.
 
 One of three nodes is down, and another has 50,000 hints for it. The tenant "shop" erases people
 whose documents are among those hints, while "bank" alternates reads and creates at a fixed rate on
@@ -137,4 +137,4 @@ def _erase(application: Application, people: Sequence[Person], is_connected: Eve
 
 
 if __name__ == "__main__":
-    run("erasure-cost", main)
+    run("isolation", main)

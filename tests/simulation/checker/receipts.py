@@ -3,6 +3,7 @@
 An erasure *covers* the documents that it selects and whose create was acknowledged before its
 request. A disk *holds* a document if one of its rows, or an old value that LevelDB would still have
 in a file, has the document's checksum or fingerprint. Every copy of a content has its checksum.
+A sealed value counts until its sealing key is destroyed, with any node key that the disk ever had.
 
 Rules
 -----

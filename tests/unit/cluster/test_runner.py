@@ -1,4 +1,4 @@
-"""Commands go through the service that runs a directory. ``make incidents`` uses a real one."""
+"""Commands go through the service that runs a directory. ``tests/incidents`` uses a real one."""
 
 import os
 from pathlib import Path

@@ -2,7 +2,6 @@
 
     events.py        the shipped clients with their defaults, through one event at a time
     application.py   the program that it runs; application.mjs is the same in JavaScript
-    lossy.py         a proxy that drops the responses to takes
     regions.py       the loss of a region, while forged and used tickets arrive
     sick.py          the shipped clients, while one node of three is sick
     ailments.py      its faults

@@ -7,6 +7,7 @@ issued. Failed documents are only reported, because one replica acknowledges the
 """
 
 import asyncio
+import re
 import shutil
 import signal
 import sys
@@ -20,22 +21,26 @@ from itertools import cycle, islice, permutations
 from pathlib import Path
 from subprocess import PIPE
 from typing import Final
+from urllib.parse import urlsplit
 
 import msgspec
 from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
 from scripts.logins.application import Result
-from scripts.logins.lossy import LossyProxy
 from scripts.stage.balancers import ENVOY, Balancer, missing
 from scripts.stage.cluster import LocalCluster, wait_until
 from scripts.stage.expect import expect
+from scripts.stage.proxy import Link, lossy_proxy
 from scripts.stage.report import print_raw, say
 
 _LOGINS_PER_S: Final = 30
 _KILLS, _HANGS = 20, 10
 _HANG_S: Final = 8.0
 _PHASE_S: Final = 4.0
+#: Both clients send a request's head in one piece, and give each take its own nonce.
+_TAKE_PATTERN: Final = re.compile(rb"(?is)POST /secrets/take .*?\r\nRequest-Nonce: (\S+)")
+_TAKES_PER_DROP: Final = 10
 _POLL_S: Final = 0.5
 _RECOVERY_TIMEOUT_S: Final = 300.0
 _APPLICATION_TIMEOUT_S: Final = 60.0
@@ -142,24 +147,36 @@ async def _running(program: Sequence[str], urls: Sequence[str]) -> AsyncIterator
             await process.wait()
 
 
+def _loses_response(nonces: set[bytes], request: bytes) -> bool:
+    """Select the first attempt of every tenth take of one application."""
+    if (take := _TAKE_PATTERN.match(request)) is None or take[1] in nonces:
+        return False
+    nonces.add(take[1])
+    return not len(nonces) % _TAKES_PER_DROP
+
+
 async def _run_event(
     cluster: LocalCluster, event: Event, order: Sequence[str]
 ) -> dict[str, list[Result]]:
     """Return the results of each application. ``order`` has their routes."""
     routes = {"direct": [*map(cluster.http_url, cluster.nodes)], "Envoy": [cluster.edge_url]}
-    results, proxies = {}, []
+    results, links_by_application = {}, list[list[Link]]()
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         for language, route in zip(_PROGRAMS, order, strict=True):
             urls = routes[route]
             if event.drops_responses:
-                proxies.append(LossyProxy())
-                urls = [await enter(proxies[-1].in_front_of(url)) for url in urls]
+                loses = partial(_loses_response, set())
+                ports = (urlsplit(url).port or 80 for url in urls)
+                proxies = [stack.enter_context(lossy_proxy(port, loses)) for port in ports]
+                urls = [f"http://127.0.0.1:{port}" for port, _ in proxies]
+                links_by_application.append([link for _, link in proxies])
             results[f"{language} {route}"] = await enter(_running(_PROGRAMS[language], urls))
         await asyncio.to_thread(event.cause, cluster)
         await asyncio.to_thread(wait_until_recovered, cluster)
         await asyncio.sleep(_PHASE_S)
-    expect(all(proxy.dropped_count for proxy in proxies), "each proxy has dropped a response")
+    for links in links_by_application:
+        expect(any(link.lost_replies for link in links), "each application has lost a response")
     return results
 
 

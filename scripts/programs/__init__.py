@@ -3,6 +3,5 @@
 __main__.py    ``make faults NAME=programs``: runs all scenarios, and kills a node in their middle
 setting.py     installs the programs, and starts a cluster behind HAProxy
 scenarios.py   what each program does before and after the kill
-lossy.py       a relay that loses a reply, to show whether a client repeats its command
 clients/       small applications of redis-py, node-redis, ioredis and Django
 """

@@ -6,14 +6,15 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from scripts.programs.lossy import lossy_relay
 from scripts.stage.balancers import running
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 from scripts.stage.ports import free_ports
+from scripts.stage.proxy import lossy_proxy
 
 #: ``LocalCluster`` reserves ten ports from its first HTTP port, so the Redis ports lie among them.
 PORT_OFFSET: Final = 5
@@ -123,7 +124,7 @@ def started(directory: Path) -> Iterator[Setting]:
         file.write_text(_proxy(cluster, redis_port, PORT_OFFSET) + _proxy(cluster, http_port, 0))
         cleanup.enter_context(running(["haproxy", "-f", str(file)], directory / "haproxy.log"))
         wait_until(lambda: responds(f"http://127.0.0.1:{http_port}/docs"))
-        lossy_port = cleanup.enter_context(lossy_relay(redis_port))
+        lossy_port, _ = cleanup.enter_context(lossy_proxy(redis_port, partial(_loses_reply, set())))
         yield Setting(cluster, redis_port, http_port, lossy_port, cleanup)
 
 
@@ -132,6 +133,14 @@ def responds(url: str) -> bool:
         return call("GET", url).status == 200
     except OSError:
         return False
+
+
+def _loses_reply(lost: set[bytes], command: bytes) -> bool:
+    """Select a marked command, but not its repeat. That shows whether a client repeats commands."""
+    if b"lose-reply:" not in command or command in lost:
+        return False
+    lost.add(command)
+    return True
 
 
 def _proxy(cluster: LocalCluster, port: int, offset: int) -> str:

@@ -1,5 +1,8 @@
 """A TCP proxy between each pair of nodes, which can block, delay, lose or corrupt traffic.
 
+``lossy_proxy`` puts the same proxy between clients and one server. Faults that need to understand
+HTTP are in ``tests/clients/proxy.py``.
+
 Rules
 -----
 1. A link is one direction between two nodes. A connection uses two links, whichever node opened it.
@@ -16,7 +19,8 @@ import contextlib
 import random
 import socket
 import struct
-from collections.abc import Collection, Mapping
+import threading
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -24,6 +28,7 @@ import msgspec
 _CHUNK_BYTES: Final = 64 * 1024
 #: How often a blocked link checks whether it has recovered.
 _POLL_S: Final = 0.02
+_CALL_TIMEOUT_S: Final = 60.0
 #: The shortest retransmission timeout of Linux.
 _RETRANSMIT_S: Final = 0.2
 #: Proxy ports are below the kernel's ephemeral range.
@@ -55,9 +60,17 @@ class Link:
         self.impairments: list[Impairment] = []
         #: The number of chunks that were changed.
         self.flipped = 0
+        #: Selects the chunks whose reply is lost, as when the target crashes after a request.
+        self.loses_reply: Callable[[bytes], bool] = lambda _: False
+        self.lost_replies = 0
 
-    async def forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Forward bytes in order, with the link's impairments, until EOF."""
+    async def forward(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        admits: Callable[[bytes], bool],
+    ) -> None:
+        """Forward bytes in order, with the link's impairments, until EOF or a rejected chunk."""
         chunk = b"not empty"
         while chunk:
             try:
@@ -65,6 +78,8 @@ class Link:
             except OSError:
                 # A reset is treated as EOF.
                 chunk = b""
+            if chunk and not admits(chunk):
+                break
             if delay_s := sum(item.delay_s for item in self.impairments):
                 await asyncio.sleep(delay_s)
             timeout_s = _RETRANSMIT_S
@@ -128,8 +143,9 @@ class Network:
         self._open: dict[asyncio.StreamWriter, set[str]] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
 
-    async def open(self) -> None:
-        for source, target in self.links:
+    async def open(self, *only: tuple[str, str]) -> None:
+        """Listen for the connections of all pairs of nodes, or only for those of some."""
+        for source, target in only or self.links:
             await self._serve(source, target)
 
     async def close(self) -> None:
@@ -185,15 +201,44 @@ class Network:
             return
         self._open[client_writer] = self._open[server_writer] = {source, target}
         outbound, inbound = self.links[source, target], self.links[target, source]
+        is_losing = False
+
+        def admits_request(chunk: bytes) -> bool:
+            nonlocal is_losing
+            is_losing |= outbound.loses_reply(chunk)
+            return True
+
+        def admits_reply(_: bytes) -> bool:
+            outbound.lost_replies += is_losing
+            return not is_losing
+
         try:
             await asyncio.gather(
-                outbound.forward(client_reader, server_writer),
-                inbound.forward(server_reader, client_writer),
+                outbound.forward(client_reader, server_writer, admits_request),
+                inbound.forward(server_reader, client_writer, admits_reply),
             )
         finally:
             for writer in (client_writer, server_writer):
                 del self._open[writer]
                 _abort(writer)
+
+
+@contextlib.contextmanager
+def lossy_proxy(port: int, loses_reply: Callable[[bytes], bool]) -> Iterator[tuple[int, Link]]:
+    """Run a proxy to a port on loopback in a thread. Yield its own port, and its link."""
+    pair = "client", "server"
+    network = Network(dict.fromkeys(pair, ("127.0.0.1", port)), seed=f"{port}")
+    network.links[pair].loses_reply = loses_reply
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        thread = threading.Thread(target=loop.run_forever, daemon=True)
+        thread.start()
+        try:
+            asyncio.run_coroutine_threadsafe(network.open(pair), loop).result(_CALL_TIMEOUT_S)
+            yield network.ports[pair], network.links[pair]
+        finally:
+            asyncio.run_coroutine_threadsafe(network.close(), loop).result(_CALL_TIMEOUT_S)
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:

@@ -5,11 +5,12 @@ Nodes "a" and "b" run on separate machines, and the proxies on a third. Time is 
 
 import asyncio
 import contextlib
+import socket
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scripts.stage.proxy import Impairment, Network
+from scripts.stage.proxy import Impairment, Network, lossy_proxy
 from tests.simulation.loop import SimLoop
 from tests.support.two_machines import PORT, SETTLED_S, End, in_loop, listen
 
@@ -191,3 +192,20 @@ async def test_connection_to_a_down_node_is_closed_by_the_proxy(loop, path):
     again = await loop.spawn(loop.processes["a"], _dial(path.network))
     await asyncio.sleep(ARRIVED_S)
     assert again.lost
+
+
+def test_lossy_proxy_delivers_a_selected_request_and_closes_in_place_of_its_reply():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        lossy_proxy(server.getsockname()[1], lambda chunk: chunk == b"lose") as (port, link),
+        socket.create_connection(("127.0.0.1", port), timeout=60) as client,
+    ):
+        server.settimeout(60)
+        with server.accept()[0] as accepted:
+            accepted.settimeout(60)
+            for request, reply in ((b"keep", b"done"), (b"lose", b"")):
+                client.sendall(request)
+                assert accepted.recv(4) == request
+                accepted.sendall(b"done")
+                assert client.recv(4) == reply
+        assert link.lost_replies == 1

@@ -6,7 +6,7 @@ is tried with every entry of the other:
     commands.py   commands with JSON output; sequences of commands
     results.py    results x the ways in which applications and frameworks copy them
     framings.py   HTTP and Redis requests x the ways in which tools send them
-    calls.py      calls x networks (proxy.py) x clients
+    calls.py      calls x networks x clients
     caller.py     makes those calls in Python, and caller.mjs in JavaScript
 
 Rules

@@ -3,12 +3,16 @@
 import json
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.clients.proxy import Proxy, Request, hang_up, response
 from tests.compatibility.probes.outcomes import PATIENCE_S, has_failed, shape
-from tests.compatibility.probes.proxy import LOSSY, NETWORKS, PLAIN, Proxy
+
+PLAIN, LOSSY = NETWORKS = "plain", "one lost response"
 
 
 class Call(NamedTuple):
@@ -103,13 +107,40 @@ def _without_timing(call, network, outcome):
     return shape(outcome)
 
 
+class _Network:
+    """A proxy's behaviour. A lossy one drops the response to the first call after ``GET /arm``."""
+
+    def __init__(self, name):
+        self._name, self._earlier_requests = name, set()
+        #: Whoever acquires this loses its response.
+        self._losses = threading.Semaphore(0)
+
+    def __call__(self, request: Request):
+        if request.target == "/arm":
+            if self._name == LOSSY:
+                self._losses.release()
+            return response(204)
+        # The losing hedge of an earlier request can arrive at any time.
+        headers = frozenset(
+            header
+            for header in request.headers.items()
+            if not header[0].startswith(("stele-", "request-attempt"))
+        )
+        identity = request.method, request.target, headers, request.body
+        is_call = identity not in self._earlier_requests and request.target != "/probe"
+        self._earlier_requests.add(identity)
+        is_lost = is_call and self._losses.acquire(blocking=False)
+        return hang_up(request) if is_lost else request.forward()
+
+
 def _run(command, language, networks, port):
     """Make all calls in one process, each through a proxy of its own."""
-    cases = [(call, network) for network in networks for call in CALLS]
-    plans = [
-        {"url": Proxy(network, port).url, "steps": getattr(CALLS[call], language).split(" => ")}
-        for call, network in cases
-    ]
-    given = json.dumps(plans).encode()
-    output = subprocess.check_output(command, input=given, timeout=5 * PATIENCE_S)
+    cases, plans = [(call, network) for network in networks for call in CALLS], []
+    with ExitStack() as stack:
+        for call, network in cases:
+            proxy = stack.enter_context(closing(Proxy(f"http://127.0.0.1:{port}")))
+            proxy.otherwise = _Network(network)
+            plans.append({"url": proxy.url, "steps": getattr(CALLS[call], language).split(" => ")})
+        given = json.dumps(plans).encode()
+        output = subprocess.check_output(command, input=given, timeout=5 * PATIENCE_S)
     return dict(zip(cases, json.loads(output), strict=True))

@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from scripts.browser import chromium
 from scripts.stage.cluster import LocalCluster
 from tests.support.clusters import QUICK, REGIONS, UNTRACED, Cluster
 from tests.support.collector import CAN_EXPORT, Collector
@@ -84,3 +85,18 @@ def core_hider(monkeypatch, tmp_path):
     file.write_text("import sys\nsys.modules['kvnode.native.core'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     return file
+
+
+@pytest.fixture(scope="module")
+def browser():
+    """One browser for all tests of a file. Each test has its own profile."""
+    with chromium() as started:
+        yield started
+
+
+@pytest.fixture(params=[(1280, 740), (390, 740)], ids=["laptop", "phone"])
+def screen(request, browser):
+    """A browser profile with the window of a laptop, and then with that of a phone."""
+    viewport = dict(zip(("width", "height"), request.param, strict=True))
+    with browser.new_context(viewport=viewport, ignore_https_errors=True) as context:
+        yield context

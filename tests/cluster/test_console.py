@@ -7,7 +7,7 @@ import time
 import pytest
 from playwright.sync_api import Route, expect
 
-from scripts.browser import chromium, open_page
+from scripts.browser import open_page
 from scripts.stage.cluster import call, wait_until
 from tests.support.clusters import QUICK
 
@@ -17,13 +17,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.needs("chromium")]
 #: how soon a fault is shown.
 SEEN_WITHIN_MS = 60_000
 expect.set_options(timeout=SEEN_WITHIN_MS)
-
-
-@pytest.fixture(scope="module")
-def browser():
-    """One browser for all tests. Each test has its own profile."""
-    with chromium() as started:
-        yield started
 
 
 @pytest.fixture

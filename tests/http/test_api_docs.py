@@ -161,7 +161,7 @@ async def test_docs_pages_work_on_mobile_and_hide_the_token():
             def press(button):
                 page.evaluate("document.getElementById('code').textContent = ''")
                 page.click(button)
-                page.wait_for_selector("#code:not(:empty)")
+                page.locator("#code").filter(has_text=re.compile(r"\d")).wait_for()
                 top = page.evaluate("document.getElementById('code').getBoundingClientRect().top")
                 assert 0 <= top < TELEPHONE["height"] / 2
                 codes.append(page.inner_text("#code"))

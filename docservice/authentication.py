@@ -104,7 +104,7 @@ class Authenticator:
             if error.expired_grant:
                 self.record_use(error.expired_grant, address)
             raise Unauthorized(str(error), token_name=error.name) from None
-        if self.access.is_revoked(grant.name, grant.issued_at_s):
+        if self.access.is_revoked(grant.name, grant.issued_at_s, grant.session):
             self._count_rejection(TokenRejectionReason.REVOKED, grant.name, address)
             raise Unauthorized("The token was revoked.", token_name=grant.name)
         return grant

@@ -29,6 +29,7 @@ from kvnode.views.routes import AdminRoute
 UNLOGGED_PATHS: Final = frozenset(
     (
         *("/", "/livez", "/version", "/metrics", "/ui", "/ui/live", "/ui/sign-in", "/ui/{file}"),
+        "/ui/traces/{trace}",
         *(
             route.path
             for route in (

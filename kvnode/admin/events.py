@@ -22,7 +22,6 @@ Source: WHATWG HTML, section 9.2, "Server-sent events".
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
 from aiohttp import web
@@ -33,8 +32,6 @@ HEARTBEAT_INTERVAL_S: Final = 5.0
 READER_STALL_TIMEOUT_S: Final = 10.0
 EVENT_STREAMS_MAX: Final = 32
 _EVENTS_PER_WRITE: Final = 100
-#: A function that writes server-sent events to one client's response.
-EventWriter = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
 
 
 class NumberedLogLine(NamedTuple):
@@ -99,30 +96,27 @@ class EventRingBuffer:
         return [self._events[index] for index in range(first, len(self._events))[:limit]]
 
 
-class SseEndpoint:
-    """Serves a stream of server-sent events to a limited number of clients.
+class LogEventsEndpoint:
+    """Serves ``GET /admin/events`` from an ``EventRingBuffer``, to a limited number of clients."""
 
-    The callback ``feed`` writes the events to one client until the process stops. It raises
-    TimeoutError if the client is too slow.
-    """
-
-    def __init__(self, feed: EventWriter, readers_max: int, headers: Mapping[str, str]) -> None:
-        self._write_events = feed
-        self._readers_max = readers_max
-        self._headers = {**headers, "Content-Type": "text/event-stream"}
+    def __init__(self, ring: EventRingBuffer) -> None:
+        self._ring = ring
         self._reader_count = 0
+        self._is_stopping = False
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
-        if self._reader_count >= self._readers_max:
+        if self._reader_count >= EVENT_STREAMS_MAX:
             text = (
-                f"the limit of {self._readers_max} streams is reached; close one, or retry later\n"
+                f"the limit of {EVENT_STREAMS_MAX} streams is reached; close one, or retry later\n"
             )
             raise web.HTTPServiceUnavailable(text=text, headers={"Retry-After": "5"})
-        response = web.StreamResponse(headers=self._headers)
+        response = web.StreamResponse(
+            headers={"Cache-Control": "no-store", "Content-Type": "text/event-stream"}
+        )
         self._reader_count += 1
         try:
             await response.prepare(request)
-            await self._write_events(request, response)
+            await self._stream_events(request, response)
         except ConnectionResetError, TimeoutError:
             # The reader has disconnected, or is too slow.
             if request.transport is not None:
@@ -130,15 +124,6 @@ class SseEndpoint:
         finally:
             self._reader_count -= 1
         return response
-
-
-class LogEventsEndpoint(SseEndpoint):
-    """Serves ``GET /admin/events`` from an ``EventRingBuffer``."""
-
-    def __init__(self, ring: EventRingBuffer) -> None:
-        super().__init__(self._stream_events, EVENT_STREAMS_MAX, {"Cache-Control": "no-store"})
-        self._ring = ring
-        self._is_stopping = False
 
     async def stop(self, _: web.Application) -> None:
         self._is_stopping = True

@@ -347,7 +347,8 @@ def _quorum_problem(node: Node) -> str:
     share = node.placement.fraction_of_partitions_with_quorum(
         node.settings.replication.copies // 2 + 1
     )
-    problem = f"only {share:.0%} of the partitions have a quorum of nodes up"
+    served = f"only {max(share, 0.01):.0%} of the partitions have" if share else "no partition has"
+    problem = f"{served} a quorum of nodes up"
     return f"{problem}, it {refused}" if (refused := _handshake_problem(node)) else problem
 
 

@@ -9,7 +9,8 @@ Rules
    poll for this node's status.
 3. A browser sends the operator's token only once, at sign-in. It receives a session cookie, which
    is HttpOnly and SameSite=Strict. The cookie contains a new token that lasts at most
-   SESSION_LIFETIME_S. Revoking the operator's token also ends the session.
+   SESSION_LIFETIME_S. Signing out ends that session on all nodes, and revoking the operator's
+   token ends all its sessions.
 4. An *operator file* holds an operator's client certificate. To revoke that certificate, revoke the
    token name that ``operator_revocation_key`` returns for it.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
@@ -20,6 +21,7 @@ Rules
 """
 
 from collections.abc import Callable, Mapping
+from secrets import token_hex
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -62,6 +64,7 @@ _METRICS_PATH: Final = "/metrics"
 #: Browsers accept a cookie with the prefix ``__Host-`` only over TLS, and only for the exact host.
 SESSION_COOKIE_NAME: Final = "__Host-stele-operator"
 SESSION_LIFETIME_S: Final = 8 * 3600
+_SESSION_ID_BYTES: Final = 16
 #: The lifetime of the token for one document request of the console.
 _SINGLE_REQUEST_TOKEN_LIFETIME_S: Final = 60
 
@@ -205,7 +208,7 @@ class OperatorAuthenticator:
             ) from error
         except TooManyInvalidTokens:
             raise AuthError(_TOO_MANY_INVALID_TOKENS_MESSAGE, 429) from None
-        if self._is_revoked(grant.name, grant.issued_at_s):
+        if self._is_revoked(grant.name, grant.issued_at_s, grant.session):
             raise AuthError("The token was revoked.", token=grant.name)
         self._record_use(grant, address)
         if path == _METRICS_PATH:
@@ -224,9 +227,9 @@ class OperatorAuthenticator:
             )
         return grant
 
-    def _is_revoked(self, name: str, issued_s: int) -> bool:
+    def _is_revoked(self, name: str, issued_s: int, session: str = "") -> bool:
         try:
-            return self._revocations.is_revoked(name, issued_s)
+            return self._revocations.is_revoked(name, issued_s, session)
         except Unavailable as error:
             raise AuthError(f"Credentials cannot be checked yet: {error}.", 503) from error
 
@@ -236,7 +239,10 @@ class OperatorAuthenticator:
         Returns the cookie's value and its lifetime in seconds. Raises AuthError if the token is not
         valid for operators.
         """
-        return self._sign_short_lived_token(self.verify_token(token, address), SESSION_LIFETIME_S)
+        grant = self.verify_token(token, address)
+        # A cookie that is pasted as a token must not lead to a session that outlasts its own.
+        session = grant.session or token_hex(_SESSION_ID_BYTES)
+        return self._sign_short_lived_token(replace(grant, session=session), SESSION_LIFETIME_S)
 
     def issue_document_api_token(self, operator: Grant, tenant: str) -> str:
         """Issue a short-lived token with which the console accesses a tenant's documents.

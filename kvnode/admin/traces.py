@@ -11,7 +11,8 @@ spans are missing, and the response lists that node as unresponsive.
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from heapq import nlargest
 from typing import Final
 
 import msgspec
@@ -142,11 +143,30 @@ def reject_secret_id(document_id: DocumentId) -> DocumentId:
     return document_id
 
 
+def _root_span(spans: Sequence[Span]) -> Span:
+    """Return the earliest span without a known parent, which has the trace's name and duration."""
+    known = {span.span_id for span in spans}
+    return min(spans, key=lambda span: (span.parent_id in known, span.started_us))
+
+
+def newest_and_slowest_traces(stored: Iterable[Sequence[Span]], count: int) -> list[TraceView]:
+    """Summarize the ``count`` newest and slowest requests, and as many parts of other nodes' ones.
+
+    The two are ranked apart, because a part such as replication can outlast its request.
+    """
+    traces = [(_root_span(spans), spans) for spans in stored]
+    chosen: dict[bytes, Sequence[Span]] = {}
+    for is_part in (False, True):
+        ranked = [pair for pair in traces if pair[0].name.startswith("rpc.") == is_part]
+        newest = nlargest(count, ranked, key=lambda pair: pair[0].started_us)
+        slowest = nlargest(count, ranked, key=lambda pair: pair[0].duration_us)
+        chosen |= {root.trace_id: spans for root, spans in (*newest, *slowest)}
+    return list(map(trace_view, chosen.values()))
+
+
 def trace_view(spans: Sequence[Span], *, with_spans: bool = False) -> TraceView:
     """Summarize a trace from its spans. With ``with_spans``, the result lists the spans too."""
-    known = {span.span_id for span in spans}
-    by_start = sorted(spans, key=lambda span: span.started_us)
-    root = next((span for span in by_start if span.parent_id not in known), by_start[0])
+    by_start, root = sorted(spans, key=lambda span: span.started_us), _root_span(spans)
     documents = dict.fromkeys(span.document_id for span in by_start if span.document_id is not None)
     status = dict(root.attributes).get("http.response.status_code")
     tenants = (value for span in by_start for name, value in span.attributes if name == "tenant")

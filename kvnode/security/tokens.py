@@ -39,6 +39,7 @@ AUDIENCE: Final = "stele"
 _ISSUER_PREFIX: Final = "stele:"
 _CONSOLE_CLAIM: Final = "console"
 _OPERATOR_CLAIM: Final = "operator"
+_SESSION_CLAIM: Final = "sid"
 #: This is below the HTTP API's header line limit. An identity provider may list up to 200 groups in
 #: a token, which then has 11 KB.
 TOKEN_LENGTH_MAX: Final = 14 * 1024
@@ -99,6 +100,8 @@ class Grant(msgspec.Struct, frozen=True):
     is_from_certificate: bool = False
     #: For the access log, the operator whose command uses this token. It grants nothing.
     operator: str = ""
+    #: The console session that the token belongs to, by which a sign-out ends it.
+    session: str = ""
 
     def permits(self, scope: Scope) -> bool:
         """Return whether the grant has a scope, or others that include it."""
@@ -228,6 +231,8 @@ class TokenSigner:
             claims["tenant"] = grant.tenant
         if grant.is_self_renewing:
             claims[_CONSOLE_CLAIM] = True
+        if grant.session:
+            claims[_SESSION_CLAIM] = grant.session
         if grant.operator:
             claims[_OPERATOR_CLAIM] = grant.operator
         return jwt.encode(
@@ -287,7 +292,9 @@ class TokenVerifier:
         signer = str(header.get("kid", ""))
         if self._external_issuer is not None and not signer.startswith(_ISSUER_PREFIX):
             grant = self._external_issuer.verify(token, header, now_s)
-            return replace(grant, generation=max(self._keys), is_self_renewing=True, operator="")
+            return replace(
+                grant, generation=max(self._keys), is_self_renewing=True, operator="", session=""
+            )
         if header.get("alg") != ALGORITHM:
             raise TokenRejected(
                 TokenRejectionReason.ALGORITHM,
@@ -369,6 +376,7 @@ def verify_with_key(token: str, key: jwt.PyJWK, expected: AuthSettings, now_s: f
         expires_s,
         is_self_renewing=_CONSOLE_CLAIM in claims,
         operator=str(claims.get(_OPERATOR_CLAIM, "")),
+        session=str(claims.get(_SESSION_CLAIM, "")),
     )
     if now_s >= expires_s:
         raise TokenExpired(grant)

@@ -74,6 +74,10 @@ class AccessRegistrySync(ServiceBase):
             self._access_registry.revoke(name, self.now_s, self._max_clock_skew_s)
         )
 
+    def end_session(self, grant: Grant) -> None:
+        if entries := self._access_registry.end_session(grant, self.now_s):
+            self._broadcast_access_entries(entries)
+
     def record_issued_token(self, grant: Grant) -> None:
         self._broadcast_access_entries(self._access_registry.record_issued_token(grant, self.now_s))
 

@@ -36,6 +36,7 @@ from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant
 from kvnode.state.registry_kinds import (
     BACKUP_CLOSURE,
+    ENDED_SESSION,
     FOLLOWED_BACKUP,
     FOLLOWED_TIME,
     INSTANCE_ID,
@@ -98,13 +99,13 @@ class ClusterRegistry(RegistryValues):
                 "reached any node; check that the nodes are running and reachable, then retry"
             )
 
-    def is_revoked(self, name: str, issued_s: int) -> bool:
-        """Return whether a token with this name and issue time is revoked.
+    def is_revoked(self, name: str, issued_s: int, session: str = "") -> bool:
+        """Return whether a token with this name and issue time is revoked, or its session ended.
 
         Raises Unavailable if this process has not fetched the revocations yet.
         """
         self.require_revocations_fetched()
-        return issued_s <= self.revocation_cutoffs_s.get(name, -1)
+        return issued_s <= self.revocation_cutoffs_s.get(name, -1) or session in self.ended_sessions
 
     def quota(self, tenant: str) -> Quota:
         return self.quotas.get(tenant, _NO_QUOTA)
@@ -149,6 +150,11 @@ class ClusterRegistry(RegistryValues):
         return self.merge(
             [(key, REVOCATION.row.pack(self._next_entry_timestamp_s(key, now_s + skew_s)))], now_s
         )
+
+    def end_session(self, grant: Grant, now_s: int) -> list[RegistryEntry]:
+        """End the console session of a grant. Returns the entries to send to other nodes."""
+        entry = ENDED_SESSION.key(grant.session), ENDED_SESSION.row.pack(grant.expires_at_s)
+        return self.merge([entry], now_s)
 
     def record_issued_token(self, grant: Grant, now_s: int) -> list[RegistryEntry]:
         """Record a newly issued token. Returns the entries to send to other nodes."""

@@ -99,6 +99,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "down": FindingType(
             Severity.CRITICAL,
             symptom="is down",
+            plural_symptom="are down",
             advice=lambda v: (
                 f"start it with `stele start {v['nodes']}`; if it crashed, `stele logs "
                 f"{v['nodes']}` shows why"
@@ -120,6 +121,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "silent": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: f"does not respond ({format_values(v['why'])})",
+            plural_symptom=lambda v: f"do not respond ({format_values(v['why'])})",
             advice=lambda v: (
                 f"start it with `stele start {v['nodes']}`, or run `stele restart {v['nodes']}` if "
                 "it hangs"

@@ -41,7 +41,7 @@ from kvnode.views.follower import BACKUP_LAG_WARNING_S, least_lagging
 from kvnode.views.formatting import format_count
 from kvnode.views.layout import LayoutView, count_moved_replicas, max_copies_per_zone
 from kvnode.views.outages import mark_brief_outages
-from kvnode.views.rejections import classify_rejection
+from kvnode.views.rejections import HandshakeRejection, classify_rejection
 
 #: The replicas of each partition of a region.
 ReplicasByPartition = Sequence[Sequence[str]]
@@ -435,16 +435,18 @@ def _failed_handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report failed RPC handshakes between nodes.
 
     Either node of a failed handshake may be at fault. The finding blames the node that has more
-    failed handshakes in total.
+    failed handshakes in total. A node that does not respond at all has its own finding, which
+    explains why it does not complete a handshake.
     """
+    unresponsive = {view.node.id for view in views if not view.status}
     pairs: dict[tuple[str, str], tuple[str, str]] = {}
     for view in views:
         codes = view.status.handshake_failure_codes if view.status else {}
         for peer, reason in view.status.handshake_failures.items() if view.status else ():
             first, second = sorted((view.node.id, peer))
-            pairs.setdefault(
-                (first, second), (reason, classify_rejection(reason, codes.get(peer)).value)
-            )
+            rejection = classify_rejection(reason, codes.get(peer))
+            if rejection is not HandshakeRejection.NO_HANDSHAKE or peer not in unresponsive:
+                pairs.setdefault((first, second), (reason, rejection.value))
     while pairs:
         ((suspect, _),) = Counter(node for pair in pairs for node in pair).most_common(1)
         involved = [pair for pair in pairs if suspect in pair]

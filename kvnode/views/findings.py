@@ -189,6 +189,10 @@ def _render_message(finding: Finding) -> FindingMessage:
     mentioned = advice.replace("`", " ").replace("=", " ").split()
     if applies_to_each_node and nodes[0] in mentioned and nodes[-1] not in mentioned:
         advice += "; repeat for the others"
+    if applies_to_each_node and entry.plural_symptom:
+        return FindingMessage(
+            format_list(nodes), _fill_template(entry.plural_symptom, context), advice
+        )
     symptom = f"{'each ' * applies_to_each_node}{_fill_template(entry.symptom, context)}"
     return FindingMessage(format_list(nodes), symptom, advice, applies_to_each_node)
 

@@ -122,6 +122,8 @@ class FindingType(NamedTuple):
     cause: str
     #: Replaces ``advice`` if the finding's ``kind`` is one of these keys.
     advice_by_kind: Mapping[str, Template] = {}
+    #: Replaces ``symptom`` for several nodes. Without it, the symptom is said of "each".
+    plural_symptom: Template | None = None
     #: Whether the symptom describes the finding's nodes as a group rather than each of them.
     symptom_is_about_node_group: bool = False
     #: Whether the finding makes the cluster's state "degraded". By default all but notes do, and a

@@ -13,7 +13,6 @@ import shutil
 import ssl
 import subprocess
 import sys
-import time
 import urllib.request
 from contextlib import closing
 from pathlib import Path
@@ -110,14 +109,19 @@ class Operator:
             token = json.loads(self.stele("token", "new", "ann", "--allow=operate", "-o", "json"))
             scheme, headers = "https", {"Authorization": f"Bearer {token['token']}"}
         url = f"{scheme}://{node.host}:{node.ops_port}/ui/live"
-        deadline_s, text = time.monotonic() + WITHIN_S, ""
-        request = urllib.request.Request(url, headers=headers)
-        with urllib.request.urlopen(request, timeout=WITHIN_S, context=context) as stream:
-            while symptom not in text:
-                assert time.monotonic() < deadline_s, text
-                if (line := stream.readline()).startswith(b"data:"):
-                    page = json.loads(line.removeprefix(b"data:")).get("findings", text)
-                    text = html.unescape(re.sub("<.*?>", "", re.sub("</?code>", "`", page)))
+        request, text = urllib.request.Request(url, headers=headers), ""
+
+        def shows_symptom():
+            nonlocal text
+            with urllib.request.urlopen(request, timeout=WITHIN_S, context=context) as response:
+                page = json.load(response)["sections"]["findings"]
+            text = html.unescape(re.sub("<.*?>", "", re.sub("</?code>", "`", page)))
+            return symptom in text
+
+        try:
+            wait_until(shows_symptom, WITHIN_S)
+        except ClusterError:
+            pytest.fail(f"{symptom!r} is not in: {text}")
         return commands_after(symptom, text)
 
     def wait_until_solved(self, *codes):

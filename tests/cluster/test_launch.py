@@ -104,7 +104,7 @@ def test_status_prints_a_working_command_to_start_a_down_node(cluster):
     assert "a2 is down; start it with `stele start a2`" in degraded
     cluster.stele("stop", "a3")
     degraded = cluster.stele("status", exit_code=1).stdout
-    assert "a2, a3: each is down; start it with `stele start a2 a3`" in degraded
+    assert "a2, a3 are down; start it with `stele start a2 a3`" in degraded
     # On a busy machine, the command may return before the nodes are ready.
     cluster.stele("start", "a2", "a3", exit_code=None)
     wait_until(lambda: cluster.stele("status", exit_code=None).returncode == 0)

@@ -306,7 +306,7 @@ def test_console(stage):
         for tenant, name in stage.names():
             target = f"{re.sub(r'{[a-z]+}', name, path)}?tenant={tenant}&key={name}&erase=true"
             body = bodies.get(path, {}) if route.method == "POST" else None
-            response = stage.admin(route.method, target, body, is_stream=path == "/ui/live")
+            response = stage.admin(route.method, target, body)
             assert response.status < 500, (path, response.body)
             if "{id}" in path and route.method != "HEAD":
                 assert IS_REJECTED.encode() in response.body, path

@@ -53,6 +53,7 @@ STATE = {
     keys.LAYOUT_PREFIX: layout,
     REGISTRY + b"s": lambda hosts: fetch(hosts, routes.SETTINGS).overrides,
     REGISTRY + b"t": lambda hosts: fetch(hosts, routes.TOKENS).revoked,
+    REGISTRY + b"o": "It is backed up as a revocation is, but has no view; see test_access.py.",
     REGISTRY + b"q": lambda hosts: fetch(hosts, routes.TOKENS).quotas,
     REGISTRY + b"n": lambda hosts: fetch(hosts, routes.TOKENS).addresses,
     REGISTRY + b"i": lambda hosts: [

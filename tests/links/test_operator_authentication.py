@@ -65,7 +65,7 @@ class Listening:
             jobs=Jobs(clock),
             log_event_buffer=EventRingBuffer("b00t"),
             trace_endpoints=TraceEndpoints(tracer, None, list),  # type: ignore[arg-type]
-            add_console_routes=SignInPage(operators, "a1").add_routes,
+            add_console_routes=SignInPage(operators, "a1", self._end_session).add_routes,
             cluster_id=CLUSTER,
             operator_authenticator=operators,
             tls=contexts("a1").ops_server_context,
@@ -73,6 +73,9 @@ class Listening:
         self.port = 0
         #: The addresses of those who failed the handshake, and why.
         self.refused = []
+
+    async def _end_session(self, grant):
+        self.book.end_session(grant, NOW_S)
 
     async def ask(self, path="/admin/status", method="GET", as_="", **headers):
         """Send a request. Returns status and body.
@@ -280,8 +283,14 @@ async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
 
         answer = await client.post(SIGN_OUT_PATH, ssl=tls, headers=session, allow_redirects=False)
         assert SimpleCookie(answer.headers["Set-Cookie"])[SESSION_COOKIE_NAME]["max-age"] == "0"
-        listening.book.revoke("anna", NOW_S, 5)
         assert (await client.get("/admin/status", ssl=tls, headers=session)).status == 401
+
+        # The operator's other sessions last until the token is revoked.
+        answer = await client.post(SIGN_IN_PATH, ssl=tls, data=sent, allow_redirects=False)
+        other = {"Cookie": answer.headers["Set-Cookie"].partition(";")[0]}
+        assert (await client.get("/admin/status", ssl=tls, headers=other)).status == 200
+        listening.book.revoke("anna", NOW_S, 5)
+        assert (await client.get("/admin/status", ssl=tls, headers=other)).status == 401
 
 
 async def test_incomplete_sign_in_form_times_out(listening, monkeypatch):

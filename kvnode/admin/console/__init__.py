@@ -6,7 +6,7 @@
     history.py    the last hour of traffic and replication lag, for the plots
     sections.py   renders the page's sections
     ring.py       renders each region's ring
-    document.py   renders the recent documents, and one document's replicas and life
+    document.py   renders the recent documents, one document's replicas and life, and one trace
     plots.py      renders the plots
     markup.py     renders tables and lists
 

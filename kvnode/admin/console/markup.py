@@ -6,7 +6,7 @@ from itertools import compress
 from typing import Final
 
 from kvnode.admin.console.monitor import ParsedLogEvent
-from kvnode.views.formatting import format_event_fields
+from kvnode.views.formatting import format_event_fields, format_list
 from kvnode.views.tables import Table
 
 MISSING_VALUE_TEXT: Final = "—"
@@ -37,12 +37,25 @@ def render_placeholder(text: str) -> str:
     return f'<p class="none">{text}</p>'
 
 
-def render_table(table: Table, if_empty: str = "") -> str:
+def render_unknown_nodes(names: Sequence[str]) -> str:
+    """Render a note that the preceding section lacks the state of some nodes, if there are any."""
+    if not names:
+        return ""
+    return render_placeholder(f"Unknown: {escape(format_list(names))} did not respond.")
+
+
+def render_table(table: Table, if_empty: str = "", *, linked_column: str = "") -> str:
     """Render a table as HTML, omitting empty columns. Render ``if_empty`` if it has no rows.
 
     Each cell carries its column's heading, because narrow screens show a row's cells one below the
-    other.
+    other. The cells of ``linked_column`` are links, whose clicks the page's script handles.
     """
+
+    def render_cell(heading: str, cell: str) -> str:
+        text = escape(cell or MISSING_VALUE_TEXT)
+        html = f'<a href="#{text}">{text}</a>' if heading == linked_column else text
+        return f'<td{"" if cell else _EMPTY_CELL_CLASS} data-label="{escape(heading)}">{html}</td>'
+
     if if_empty and not table.rows:
         return render_placeholder(if_empty)
     used = [any(column) for column in zip(*table.rows, strict=True)] or [True] * len(table.headings)
@@ -52,8 +65,7 @@ def render_table(table: Table, if_empty: str = "") -> str:
     body = "".join(
         "<tr>"
         + "".join(
-            f'<td{"" if cell else _EMPTY_CELL_CLASS} data-label="{escape(name)}">'
-            f"{escape(cell or MISSING_VALUE_TEXT)}</td>"
+            render_cell(name, cell)
             for name, cell in compress(zip(table.headings, row, strict=True), used)
         )
         + "</tr>"

@@ -1,16 +1,15 @@
 """Polls the cluster's nodes for the web console, as long as a console page is open.
 
-Each open page is a *subscriber*. In each *round*, the monitor polls the nodes that
+Each request of an open page is a *subscriber*. In each *round*, the monitor polls the nodes that
 ``kvnode.views.poller`` selects, and then updates the state that the pages show.
 
 Rules
 -----
 1. Nodes, including this one, are polled concurrently and at most once per second. A poll times out
    in less than a second. In a large cluster, each round polls only some of the nodes. Polling stops
-   STOP_POLLING_AFTER_IDLE_S after the last page was closed.
+   STOP_POLLING_AFTER_IDLE_S after the last request of a page.
 2. Combining the responses of many nodes takes noticeable CPU time. The pause between rounds grows
-   with that time, to leave the CPU to clients. The pause is capped, because a page that receives
-   no updates switches to another node.
+   with that time, to leave the CPU to clients. The pause is capped, so that the page stays current.
 3. Memory is limited to the last EVENTS_KEPT events and one hour of history.
 4. Subscribers have no queue. Each round wakes all of them, and they read the newest state.
 """
@@ -82,8 +81,6 @@ class ClusterMonitor:
         self._last_unsubscribed_at_s = 0.0
         self._polling_task: asyncio.Task[None] | None = None
         self._poll_round_done = asyncio.Event()
-        #: Whether the process is shutting down.
-        self.is_stopped = False
         self.history = ClusterTrafficHistory()
         self.overview: Overview | None = None
 
@@ -136,7 +133,6 @@ class ClusterMonitor:
         if self._polling_task is not None:
             self._polling_task.cancel()
             await asyncio.gather(self._polling_task, return_exceptions=True)
-        self.is_stopped = True
         self._wake_subscribers()
 
     def _wake_subscribers(self) -> None:

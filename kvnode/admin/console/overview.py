@@ -76,6 +76,12 @@ class Overview(msgspec.Struct, frozen=True):
             if summary.status_snapshot
         }
 
+    @property
+    def unresponsive_nodes(self) -> list[str]:
+        """The ids of the nodes whose state is unknown, because they are down or do not respond."""
+        summaries = (summary for region in self.nodes_by_region.values() for summary in region)
+        return [summary.node_view.node.id for summary in summaries if not summary.is_up]
+
     def request_traces(self) -> list[TraceView]:
         """Return the newest and the slowest traces of client requests, from all nodes."""
         parts = (

@@ -4,8 +4,8 @@ Rules
 -----
 1. The page is sent fully rendered. Its Content-Security-Policy allows scripts, styles and images
    only from this origin, and none inline. The page may also connect to other nodes, for failover.
-2. Once a second, ``/ui/live`` sends the sections whose HTML has changed, as server-sent events. A
-   client that reads nothing for READER_STALL_TIMEOUT_S is disconnected, and its browser reconnects.
+2. Once a second, the page polls ``/ui/live`` for the sections whose HTML has changed. A stream
+   would occupy one of the six connections that all tabs of a browser share.
 3. Document requests go through the node's own HTTP API, like those of any client.
    ``kvnode.admin.listener`` rejects cross-site requests and form submissions.
 4. In a secure cluster, operators sign in with a token. ``kvnode.admin.operators`` defines the
@@ -15,14 +15,13 @@ Rules
 """
 
 import asyncio
-import json
 import re
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from heapq import nlargest
 from html import escape
 from importlib.resources import files
 from typing import Any, Final
+from zlib import crc32
 
 import aiohttp
 import msgspec
@@ -30,12 +29,12 @@ from aiohttp import web
 
 from kvnode.access_log import Access, Trail
 from kvnode.admin import reports
-from kvnode.admin.console.document import render_document
+from kvnode.admin.console.document import render_document, render_trace
 from kvnode.admin.console.history import HISTORY_INTERVAL_S, NodeTrafficHistory
 from kvnode.admin.console.monitor import ClusterMonitor
 from kvnode.admin.console.overview import Overview
 from kvnode.admin.console.sections import render_sections
-from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRingBuffer, SseEndpoint
+from kvnode.admin.events import EventRingBuffer
 from kvnode.admin.listener import AUTHENTICATED_OPERATOR_KEY, LOGGED_REQUEST_KEY
 from kvnode.admin.lookup import selected_document_id
 from kvnode.admin.operators import (
@@ -44,9 +43,10 @@ from kvnode.admin.operators import (
     AuthError,
     OperatorAuthenticator,
 )
-from kvnode.admin.traces import TraceEndpoints, trace_view
+from kvnode.admin.traces import TraceEndpoints, newest_and_slowest_traces
 from kvnode.errors import MalformedAdminRequest
 from kvnode.node import Node
+from kvnode.security.tokens import Grant
 from kvnode.topology.ids import DocumentId, format_document_id, is_secret_id, parse_document_id
 from kvnode.topology.settings import NodeSettings, host_and_port
 from kvnode.views import routes
@@ -55,7 +55,6 @@ from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX
 from kvnode.views.pasting import CommandRewriter
 from kvnode.views.rates import Traffic
 
-OPEN_BROWSER_TABS_MAX: Final = 16
 #: This many digits of a cluster's id are enough to tell clusters apart.
 _SHORT_CLUSTER_ID_DIGITS: Final = 8
 #: If the history timer fires at most this long before an interval ends, that interval counts as
@@ -116,10 +115,15 @@ _TRACES_PER_CATEGORY_MAX: Final = 8
 
 
 class SignInPage:
-    """Serves the sign-in form of a secure cluster, and sets and clears the session cookie."""
+    """Serves the sign-in form of a secure cluster, and starts and ends sessions."""
 
-    def __init__(self, operators: OperatorAuthenticator, node: str) -> None:
-        self._authenticator = operators
+    def __init__(
+        self,
+        operators: OperatorAuthenticator,
+        node: str,
+        end_session: Callable[[Grant], Awaitable[None]],
+    ) -> None:
+        self._authenticator, self._end_session = operators, end_session
         page = files("kvnode.admin.console").joinpath("signin.html").read_text(encoding="utf-8")
         self._page_template = page.replace("<!-- node -->", escape(node))
 
@@ -156,7 +160,17 @@ class SignInPage:
         )
         raise response
 
-    async def _sign_out(self, _: web.Request) -> web.Response:
+    async def _sign_out(self, request: web.Request) -> web.Response:
+        # A client certificate may have authenticated this request, so check the cookie itself.
+        cookie = request.cookies.get(SESSION_COOKIE_NAME, "")
+        try:
+            grant = self._authenticator.verify_token(cookie, request.remote or "")
+        except AuthError as error:
+            if error.is_transient:
+                return web.Response(text=f"You are still signed in. {error}\n", status=error.status)
+        else:
+            if grant.session:
+                await self._end_session(grant)
         response = web.HTTPSeeOther(f"..{SIGN_IN_PATH}")
         response.del_cookie(SESSION_COOKIE_NAME, secure=True, httponly=True, samesite="Strict")
         raise response
@@ -208,10 +222,8 @@ class Console:
         router = app.router
         router.add_get("/", self._redirect_to_console)
         router.add_get("/ui", self._show_page)
-        router.add_get(
-            "/ui/live",
-            SseEndpoint(self._stream_updates, OPEN_BROWSER_TABS_MAX, _RESPONSE_HEADERS).serve,
-        )
+        router.add_get("/ui/live", self._send_changed_sections)
+        router.add_get("/ui/traces/{trace}", self._send_trace)
         router.add_get(routes.SNAPSHOT.path, self._send_status_snapshot)
         for path in ("/ui/documents", "/ui/documents/take", "/ui/documents/{id}/take"):
             router.add_post(path, self._proxy_document_request)
@@ -225,8 +237,13 @@ class Console:
             router.add_delete(path, self._proxy_document_request)
         if self._authenticator is not None:
             router.add_post("/ui/subjects/documents", self._proxy_document_request)
-            SignInPage(self._authenticator, self._node.own_settings.id).add_routes(app)
+            node_id = self._node.own_settings.id
+            SignInPage(self._authenticator, node_id, self._end_session).add_routes(app)
         router.add_get("/ui/{file}", self._send_static_file)
+
+    async def _end_session(self, grant: Grant) -> None:
+        self._node.access_sync.end_session(grant)
+        await self._node.replica.disk.wait_until_durable()
 
     def _get_traffic_totals(self) -> Traffic:
         totals = self._get_request_totals().with_removals(self._node.erasures.request_counts)
@@ -258,15 +275,13 @@ class Console:
                     "page that linked here. Open /ui to see this node's cluster.\n"
                 )
             )
-        async with self._monitor.keep_polling():
-            if self._monitor.overview is None:
-                await self._monitor.wait_for_next_poll()
+        sections = await self._current_sections()
         page = self._page_template.replace("<!-- node -->", self._node.own_settings.id)
         page = page.replace("<!-- cluster -->", self._short_cluster_id)
         bytes_max = self._node.settings.documents.content_bytes_max
         page = page.replace("<!-- bytes-max -->", str(bytes_max))
         page = page.replace("<!-- limit -->", f"{bytes_max:,}")
-        for name, html in self._rendered_sections().items():
+        for name, html in sections.items():
             page = page.replace(f"<!-- {name} -->", html)
         has_session = SESSION_COOKIE_NAME in request.cookies
         page = page.replace("<!-- session -->", _SIGN_OUT_FORM if has_session else "")
@@ -298,7 +313,10 @@ class Console:
         body = msgspec.json.encode(fields)
         return web.Response(body=body, content_type="application/json", headers=_RESPONSE_HEADERS)
 
-    def _rendered_sections(self) -> dict[str, str]:
+    async def _current_sections(self) -> dict[str, str]:
+        async with self._monitor.keep_polling():
+            if self._monitor.overview is None:
+                await self._monitor.wait_for_next_poll()
         overview = self._monitor.overview
         if self._rendered_sections_cache[0] is not overview:
             self._rendered_sections_cache = (
@@ -309,20 +327,21 @@ class Console:
             )
         return self._rendered_sections_cache[1]
 
-    async def _stream_updates(self, _: web.Request, response: web.StreamResponse) -> None:
-        """Stream the page's changed sections to a browser.
+    async def _send_changed_sections(self, request: web.Request) -> web.Response:
+        """Send the sections whose checksums the query lacks, and the checksums for the next one."""
+        sections, known = await self._current_sections(), request.query.get("known", "").split(".")
+        checksums = {name: f"{crc32((name + html).encode()):x}" for name, html in sections.items()}
+        changed = {name: html for name, html in sections.items() if checksums[name] not in known}
+        update = {"sections": changed, "known": ".".join(checksums.values())}
+        return web.json_response(update, headers=_RESPONSE_HEADERS)
 
-        The stream ends when the browser disconnects or stops reading, or when the node shuts down.
-        """
-        sent: dict[str, str] = {}
-        async with self._monitor.keep_polling():
-            while not self._monitor.is_stopped:
-                current = self._rendered_sections()
-                changed = {name: html for name, html in current.items() if sent.get(name) != html}
-                sent = current
-                async with asyncio.timeout(READER_STALL_TIMEOUT_S):
-                    await response.write(f"data: {json.dumps(changed)}\n\n".encode())
-                await self._monitor.wait_for_next_poll()
+    async def _send_trace(self, request: web.Request) -> web.Response:
+        try:
+            found = await self._traces.get_trace(request.match_info["trace"])
+        except MalformedAdminRequest as error:
+            raise web.HTTPBadRequest(text=f"{error}\n") from error
+        html = render_trace(found)
+        return web.Response(text=html, content_type="text/html", headers=_RESPONSE_HEADERS)
 
     def _selected_id(self, request: web.Request) -> DocumentId:
         """Return the id in a request's path, or the id of the key in its query."""
@@ -350,9 +369,8 @@ class Console:
             self._node, request.query.get("tenant", ""), document_id
         )
         traces = await self._traces.list_traces({"document": format_document_id(document_id)})
-        html = render_document(
-            replicas, traces.traces, self._monitor.events, self._monitor.overview
-        )
+        events, overview = self._monitor.events, self._monitor.overview
+        html = render_document(replicas, traces.traces, events, overview, self._node.clock.now_ms())
         return web.Response(text=html, content_type="text/html", headers=_RESPONSE_HEADERS)
 
     def _document_api_target(self, request: web.Request) -> str:
@@ -437,10 +455,7 @@ def build_status_snapshot(
     The result has more fields than the ``NodeStatusSnapshot`` type, because the consoles of older
     releases need them.
     """
-    # Traces are ranked by the span that ended last, which usually covers the whole request.
-    stored, (position, _) = node.tracer.store.traces(), events.resume_position(after)
-    chosen = nlargest(_TRACES_PER_CATEGORY_MAX, stored, key=lambda spans: spans[-1].started_us)
-    chosen += nlargest(_TRACES_PER_CATEGORY_MAX, stored, key=lambda spans: spans[-1].duration_us)
+    position, _ = events.resume_position(after)
     return {
         "status": reports.report_status(node, brief=brief),
         "hints": reports.report_hints(node),
@@ -450,7 +465,7 @@ def build_status_snapshot(
         "conflicts": reports.report_key_conflicts(node),
         "traffic": traffic,
         "joining": len(node.lease_manager.partitions_without_lease),
-        "traces": list(map(trace_view, {spans[0].trace_id: spans for spans in chosen}.values())),
+        "traces": newest_and_slowest_traces(node.tracer.store.traces(), _TRACES_PER_CATEGORY_MAX),
         "events": [
             {"id": events.id_of(event), "line": event.json_line}
             for event in events.events_after(position, EVENTS_PER_RESPONSE_MAX)

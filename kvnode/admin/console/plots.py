@@ -29,6 +29,9 @@ _TIME_RANGES_S: Final = (60, 120, 240, 600, 1800, 3600)
 _STALE_READS_TITLE: Final = (
     'Stale reads per second <span class="aside">each has found an outdated replica</span>'
 )
+_ERRORS_TITLE: Final = (
+    'Error rate <span class="aside">429 and 5xx at the nodes, even if a retry has succeeded</span>'
+)
 #: Pairs of time and value, oldest first. A value is None where nothing was measured.
 Curve = Sequence[tuple[float, float | None]]
 
@@ -76,7 +79,7 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
         secrets = _render_plot("Secrets per second", curves, now_s, 1, ",.1f")
     return {
         "throughput": _render_plot("Requests per second", throughput, now_s, 1, ",.0f"),
-        "errors": _render_plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
+        "errors": _render_plot(_ERRORS_TITLE, {"errors": errors}, now_s, 1, ".1f", " %"),
         "latency": _render_plot("Latency", latency, now_s, 1, ".1f", " ms"),
         "stale-reads": _render_plot(_STALE_READS_TITLE, stale, now_s, 1, ",.1f"),
         "removals": _render_plot("Takes and erasures per second", removals, now_s, 1, ",.1f"),

@@ -3,10 +3,14 @@
 
 const element = (id) => document.getElementById(id);
 
-// The server sends each section that has changed, and the page replaces it.
+// The page polls for the sections that have changed, and replaces them.
 
+const POLL_INTERVAL_MS = 1000;
+const POLL_TIMEOUT_MS = 10000;
 const feed = element("feed");
+const pendingSections = new Map();
 let lastUpdateMs = Date.now();
+let knownSections = "";
 
 function showFeedStatus(text, isLost) {
   feed.textContent = text;
@@ -14,31 +18,48 @@ function showFeedStatus(text, isLost) {
   document.body.classList.toggle("stale", isLost);
 }
 
-function subscribe() {
-  const source = new EventSource("ui/live");
-  source.onmessage = (message) => {
-    for (const [id, html] of Object.entries(JSON.parse(message.data))) {
-      const section = element(id);
-      // Restore the focus if it was on a link in the replaced section.
-      const focused = section.contains(document.activeElement) && document.activeElement.href;
-      section.innerHTML = html;
-      if (focused) {
-        [...section.querySelectorAll("a")].find((link) => link.href === focused)?.focus();
-      }
-    }
+// Replacing a section would clear its selected text, so it waits, and is greyed out meanwhile.
+function replacePendingSections() {
+  const selection = getSelection();
+  for (const [id, html] of pendingSections) {
+    const section = element(id);
+    const isSelected = !selection.isCollapsed && selection.containsNode(section, true);
+    section.classList.toggle("held", isSelected);
+    if (isSelected) continue;
+    pendingSections.delete(id);
+    const focused = section.contains(document.activeElement) && document.activeElement.href;
+    section.innerHTML = html;
+    const links = [...section.querySelectorAll("a")];
+    links.find((link) => link.href === focused)?.focus({ preventScroll: true });
+  }
+}
+
+async function fetchUpdate() {
+  try {
+    const signal = AbortSignal.timeout(POLL_TIMEOUT_MS);
+    const response = await fetch(`ui/live?known=${knownSections}`, { signal });
+    // The session has ended, so /ui redirects to the sign-in page.
+    if (response.status === 401) location.assign("ui");
+    return response.ok ? await response.json() : null;
+  } catch {
+    return null;
+  }
+}
+
+async function poll() {
+  const update = await fetchUpdate();
+  setTimeout(poll, POLL_INTERVAL_MS);
+  if (update) {
+    knownSections = update.known;
+    for (const entry of Object.entries(update.sections)) pendingSections.set(...entry);
+    replacePendingSections();
     lastUpdateMs = Date.now();
-    showFeedStatus(`updated ${new Date().toTimeString().slice(0, 8)} from ${feed.dataset.by}`, false);
-  };
-  source.onerror = async () => {
-    if (!feed.classList.contains("lost")) {
-      showFeedStatus(`disconnected: ${feed.dataset.by} does not respond; retrying`, true);
-    }
-    if (source.readyState !== EventSource.CLOSED) return;
-    const response = await fetch("ui/glance", { method: "HEAD" }).catch(() => null);
-    // The session has expired, so /ui redirects to the sign-in page.
-    if (response?.status === 401) location.assign("ui");
-    else setTimeout(subscribe, 2000);
-  };
+    const held = pendingSections.size ? ", except for the selection" : "";
+    const time = new Date().toTimeString().slice(0, 8);
+    showFeedStatus(`updated ${time} from ${feed.dataset.by}${held}`, false);
+  } else if (!feed.classList.contains("lost")) {
+    showFeedStatus(`disconnected: ${feed.dataset.by} does not respond; retrying`, true);
+  }
 }
 
 // Failover: if this page's node stops responding, the browser switches to another node's console.
@@ -102,20 +123,25 @@ setInterval(async () => {
 
 // Document requests.
 
+// Where the forms are stacked, as on a phone, the result goes directly below the one that was used.
+function placeResultNear(form) {
+  const isStacked = element("create").offsetTop !== element("look").parentElement.offsetTop;
+  (isStacked ? form : element("forms")).after(element("result"));
+}
+
+function placeResultNearButton({ target }) {
+  if (target.form && target.matches("button")) placeResultNear(target.form);
+}
+
 function showStatus(text, failed = false) {
   element("answer").textContent = text;
   element("answer").classList.toggle("failed", failed);
-}
-
-// Shows an element, and scrolls to it if it is outside the screen.
-function reveal(id, shown) {
-  element(id).hidden = !shown;
-  if (shown) element(id).scrollIntoView({ block: "nearest" });
+  element("result").scrollIntoView({ block: "nearest" });
 }
 
 function showBody(body) {
   element("body").textContent = body;
-  reveal("body", body);
+  element("body").hidden = !body;
 }
 
 let requestCount = 0;
@@ -158,8 +184,9 @@ function showResult(successText, response) {
     problem = { detail: response.text };
   }
   const outcome = problem.outcome === "unknown" ? " The outcome is unknown." : "";
+  const heading = [response.status, problem.title].filter(Boolean).join(" ");
   const message = response.status
-    ? `${response.status} ${problem.title ?? ""}: ${problem.detail ?? ""}${outcome}`
+    ? `${heading}: ${problem.detail ?? ""}${outcome}`
     : "This node does not respond. The outcome is unknown.";
   showStatus(message, true);
 }
@@ -278,7 +305,7 @@ const actions = {
   async inspect(which) {
     const response = await sendLatest("GET", `ui/inspect${which}`);
     if (response.ok) element("inspected").innerHTML = response.text;
-    reveal("inspected", response.ok);
+    element("inspected").hidden = !response.ok;
     showResult("Queried all nodes.", response);
   },
 };
@@ -328,6 +355,31 @@ const subjectActions = {
   },
 };
 
+// Traces.
+
+let wantedTrace;
+
+async function showTrace(id) {
+  wantedTrace = id;
+  const response = await fetch(`ui/traces/${id}`).catch(() => null);
+  const html = response?.ok && (await response.text());
+  if (id !== wantedTrace) return;
+  if (html) element("trace").innerHTML = html;
+  else element("trace").textContent = `Cannot load the trace ${id}. Select it again.`;
+  element("trace").hidden = false;
+  element("trace").scrollIntoView({ block: "nearest" });
+}
+
+// Live updates replace the links of a section, so the section handles their clicks.
+function onLinkClick(id, handle) {
+  element(id).addEventListener("click", (event) => {
+    const link = event.target.closest("a");
+    if (!link) return;
+    event.preventDefault();
+    handle(link);
+  });
+}
+
 // The theme follows the system's preference until the user chooses one.
 
 function toggleTheme() {
@@ -347,17 +399,20 @@ element("key").addEventListener("input", ({ target }) => select("", target.value
 element("look").addEventListener("submit", (event) => {
   event.preventDefault();
   const key = element("key").value;
-  const which = key ? `?key=${encodeURIComponent(key)}` : `/${element("document").value}`;
+  const which = key ? `?key=${encodeURIComponent(key)}` : `/${element("document").value.trim()}`;
   actions[event.submitter?.value ?? "inspect"](which);
 });
-element("recent").addEventListener("click", (event) => {
-  const link = event.target.closest("a");
-  if (!link) return;
-  event.preventDefault();
-  select(link.textContent, "");
-  if (element("tenant")) element("tenant").value = link.dataset.tenant;
-  actions.inspect(`/${link.textContent}`);
-});
+// Enter in a field clicks its form's first button too.
+element("forms").addEventListener("click", placeResultNearButton, { capture: true });
+for (const id of ["recent", "trace"]) {
+  onLinkClick(id, (link) => {
+    select(link.textContent, "");
+    if (element("tenant")) element("tenant").value = link.dataset.tenant;
+    placeResultNear(element("look"));
+    actions.inspect(`/${link.textContent}`);
+  });
+}
+onLinkClick("traces", (link) => showTrace(link.textContent));
 element("person").addEventListener("submit", (event) => {
   event.preventDefault();
   subjectActions[event.submitter.value](element("subject").value);
@@ -372,4 +427,4 @@ element("progress").addEventListener("click", async () =>
   showErasure(await sendLatest("GET", `ui/subjects/erasures/${erasureId}`)),
 );
 if (location.search) history.replaceState(null, "", location.pathname);
-subscribe();
+poll();

@@ -18,6 +18,7 @@ from kvnode.admin.console.markup import (
     render_event_list,
     render_placeholder,
     render_table,
+    render_unknown_nodes,
 )
 from kvnode.admin.console.monitor import ClusterMonitor, ParsedLogEvent
 from kvnode.admin.console.overview import NodeSummary, Overview
@@ -42,7 +43,7 @@ from kvnode.views.rates import (
     TICKET_REJECTIONS,
     sum_traffic,
 )
-from kvnode.views.tables import ROWS_MAX
+from kvnode.views.tables import ROWS_MAX, Table
 from kvnode.views.traces import TraceView
 
 EVENTS_SHOWN: Final = 25
@@ -83,7 +84,7 @@ def render_sections(
             tables.replication_lag_table(overview.cross_region_replication),
             "The cluster has only one region.",
         ),
-        "hints": render_table(hints, "No hints are pending."),
+        "hints": _render_table_of_nodes(overview, hints, "No hints are pending"),
         "comparisons": render_antientropy(overview),
         "lifecycle": render_tombstones_and_expiry(overview),
         "backup": render_backup(overview),
@@ -92,12 +93,19 @@ def render_sections(
     }
 
 
+def _render_table_of_nodes(overview: Overview, table: Table, if_empty: str) -> str:
+    """Render a table of what the nodes report, without a claim about those that do not respond."""
+    unknown = overview.unresponsive_nodes
+    scope = " on the nodes that respond" if unknown else ""
+    return render_table(table, f"{if_empty}{scope}.") + render_unknown_nodes(unknown)
+
+
 def render_health_headline(overview: Overview) -> str:
     """Render the page's headline: the most severe problem, or that all nodes are healthy."""
     problems = group_findings(overview.problems)
     if not problems:
         return f'<span class="dot well"></span>{_all_healthy_text(overview)}'
-    more = f"; {len(problems) - 1} more" if len(problems) > 1 else ""
+    more = f"; {format_count(len(problems) - 1, 'more problem')}" if len(problems) > 1 else ""
     severity = problems[0].severity.value
     return (
         f'<span class="dot {severity}"></span>{escape(describe_finding(problems[0]).summary)}{more}'
@@ -298,7 +306,8 @@ def render_tombstones_and_expiry(overview: Overview) -> str:
     ]
     blockers = tables.table_of_top_rows(("blocked by", "reason", "partitions", "for"), rows)
     facts = ((name, f"{total:,}") for name, total in totals.items())
-    return render_definition_list(facts) + render_table(blockers, "No purge is blocked.")
+    table = _render_table_of_nodes(overview, blockers, "No purge is blocked")
+    return render_definition_list(facts) + table
 
 
 def render_backup(overview: Overview) -> str:
@@ -318,7 +327,7 @@ def render_traces(traces: Sequence[TraceView]) -> str:
     newest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.started_us)
     slowest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.duration_us)
     return "".join(
-        f"<h3>{title}</h3>{render_table(tables.traces_table(shown))}"
+        f"<h3>{title}</h3>{render_table(tables.traces_table(shown), linked_column='trace')}"
         for title, shown in (("Latest", newest), ("Slowest", slowest))
         if shown
     ) or render_placeholder("No traces yet. Only a sample of requests is traced.")

@@ -132,7 +132,7 @@ def test_the_status_of_a_thousand_nodes_fits_a_screen():
     assert len(lines) < 35
     assert max(map(len, lines)) < 140
     assert lines[2].split()[:7] == ["a", "z1", "42", "41", "ready", "41,000", "123"]
-    first = "a1, a101, b76 and 7 more: each is down; start it with `stele start a1`"
+    first = "a1, a101, b76 and 7 more are down; start it with `stele start a1`"
     assert any(line.startswith(first) for line in lines)
     assert any("990 of 1,000 nodes are ready" in line for line in lines)
     assert "sends requests to a2, a3, a4 and 987 more" in lines[-1]

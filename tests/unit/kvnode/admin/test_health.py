@@ -347,7 +347,7 @@ def test_same_finding_on_many_nodes_is_merged_into_one():
     )
     down = [make_finding("down", name) for name in NAMES]
     assert str(describe_finding(group_findings(down[:2])[0])) == (
-        "a1, a2: each is down; start it with `stele start a1 a2`; if it crashed, "
+        "a1, a2 are down; start it with `stele start a1 a2`; if it crashed, "
         "`stele logs a1 a2` shows why"
     )
     assert "`stele start a1 a2 a3 a4 a5 a6`" in describe_finding(group_findings(down[:6])[0]).advice

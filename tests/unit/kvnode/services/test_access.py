@@ -117,6 +117,20 @@ def test_access_registry_lists_issued_tokens_by_name_until_they_expire(monkeypat
         assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S)
 
 
+def test_ended_session_reaches_peers_and_backups_and_is_dropped_when_its_cookie_expires():
+    book, restored = ClusterRegistry(), ClusterRegistry()
+    grant = Grant("ann", "", frozenset(), NOW_S, NOW_S + 60, session="ab")
+    assert book.end_session(grant, NOW_S) == book.token_and_quota_entries()
+    restored.merge(book.token_and_quota_entries(), NOW_S)
+    assert [restored.is_revoked("ann", NOW_S, session) for session in ("ab", "cd", "")] == [
+        True,
+        False,
+        False,
+    ]
+    restored.drop_expired(grant.expires_at_s)
+    assert (restored.ended_sessions, restored.page_of_entries()) == (set(), [])
+
+
 @given(entries, entries, entries)
 def test_registry_merge_is_commutative_associative_and_idempotent(one, other, third):
     together = content(book_of([*one, *other, *third]))

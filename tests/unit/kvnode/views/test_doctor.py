@@ -302,6 +302,16 @@ def test_advice_for_a_handshake_rejection_depends_on_its_code_and_not_its_text()
     assert "same cluster.secret" in describe_finding(finding).advice
 
 
+def test_paused_node_is_not_blamed_for_the_handshakes_that_it_cannot_complete():
+    views = sound()
+    says(views, "a1", "a3", handshake_failures={"a2": "no handshake in time"})
+    assert [finding.code for finding in findings(views)] == ["hellos"]
+    silent(views, "a2")
+    assert [(finding.nodes, finding.code == "hellos") for finding in findings(views)] == [
+        (["a2"], False)
+    ]
+
+
 def test_partition_fenced_on_all_replicas_produces_a_single_finding():
     """Only an operator's decision helps. Regression: each node reported that it would recover."""
     views = sound()

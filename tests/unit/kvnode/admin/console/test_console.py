@@ -1,7 +1,6 @@
 """The web console: node states, messages, HTML rendering and access control."""
 
 import asyncio
-import json
 import re
 from collections import Counter
 from contextlib import asynccontextmanager
@@ -155,7 +154,7 @@ def test_screen_reader_status_does_not_change_when_only_the_duration_of_a_proble
     shown[0].findings.append(make_finding("conflicts", "a2", count=1))
     assert "1 more" not in sections.render_health_headline(shown[0])
     shown[0].findings.insert(0, make_finding("down", "a2"))
-    assert Page(sections.render_health_headline(shown[0])).text == "a2 is down; 1 more"
+    assert Page(sections.render_health_headline(shown[0])).text == "a2 is down; 1 more problem"
     assert sections.render_screen_reader_status(shown[0]) == "critical: a2; warning: a3"
     views = sound()
     changing(views)
@@ -233,20 +232,18 @@ async def test_page_is_fully_rendered_with_a_strict_csp():
 
 
 @pytest.mark.slow
-async def test_update_stream_sends_only_changed_sections():
+async def test_update_has_only_the_changed_sections():
     """A page that stays open all day should cause traffic only when something changes."""
-
-    async def read(stream):
-        line, _ = (await stream.content.readuntil(b"\n\n")).decode().split("\n", 1)
-        return json.loads(line.removeprefix("data: "))
-
-    async with listening() as client, client.get("/ui/live") as stream, asyncio.timeout(30):
-        assert await read(stream) == {}, "nothing is known yet"
-        assert {"verdict", "nodes", "rings", "events"} <= (await read(stream)).keys()
-        # No node responds, so nothing changes, but the page still gets empty updates. If the test
-        # machine stalls for a second, the reported reason for the failure may change once.
-        while await read(stream):
-            pass
+    async with listening() as client, asyncio.timeout(30):
+        update = await (await client.get("/ui/live")).json()
+        assert {"verdict", "nodes", "rings", "events"} <= update["sections"].keys()
+        # No node responds, so nothing changes. If the test machine stalls for a second, the
+        # reported reason for the failure may change once.
+        while update["sections"]:
+            update = await (await client.get(f"/ui/live?known={update['known']}")).json()
+        lacking_verdict = update["known"].partition(".")[2]
+        update = await (await client.get(f"/ui/live?known={lacking_verdict}")).json()
+        assert "verdict" in update["sections"]
 
 
 async def test_history_is_limited_to_an_hour():

@@ -47,9 +47,10 @@ def replica(node, record=None, **fields):
     return ReplicaView(node, node[0], **{"has_responded": True, "record": record, **fields})
 
 
-def life_of(*replicas, traces=()):
+def life_of(*replicas, traces=(), now_ms=0):
     document = DocumentReplicasView(ID, 7, ["a1", "a2", "a3"], [*replicas])
-    life = re.search('<ol class="life">(.*?)</ol>', render_document(document, traces, [], None))[1]
+    html = render_document(document, traces, [], None, now_ms)
+    life = re.search('<ol class="life">(.*?)</ol>', html)[1]
     return [Page(item.split("</summary>")[0]).text for item in life.split("</li>")[:-1]]
 
 
@@ -67,6 +68,15 @@ def test_life_runs_from_the_create_to_the_purge():
         "00:01:00Deleted",
         "Now: the tombstone is on 1 of 3 replicas. Stale: a1. Unknown: a3. a2 holds a hint for a3.",
         "00:02:00Purge due: the replicas drop the tombstone, once they all have it.",
+    ]
+
+
+def test_life_shows_a_document_as_expired_from_its_expiry_time_on():
+    replicas = [replica(node, replace(LIVE, expires_at_ms=9_000)) for node in ("a1", "a2", "a3")]
+    assert "Now: the document is on 3 of 3 replicas." in life_of(*replicas, now_ms=8_999)
+    assert life_of(*replicas, now_ms=9_000)[1:] == [
+        "1970-01-01 00:00:09Expired",
+        "Now: the document has expired. Its record awaits removal on 3 of 3 replicas.",
     ]
 
 
@@ -106,7 +116,7 @@ def test_shows_the_ring_replicas_spans_and_events_of_the_document():
     span = SpanView("01", None, "DELETE /documents/{id}", "server", "a2", 0, 900, None, {})
     part = SpanView("02", "01", "rpc.merge", "client", "a2", 100, 700, "timeout", {"peer": "<a1>"})
     traces = [trace(span.name, 0, 204, spans=[part, span])]
-    text = Page(render_document(held, traces, events, look(sound()))).text
+    text = Page(render_document(held, traces, events, look(sound()), 0)).text
     assert "Replicas in region a" in text
     assert "created, 5 B1970-01-01 00:00:01" in text
     assert "1970-01-01 00:01:001970-01-01 00:02:00" in text
@@ -136,7 +146,7 @@ def test_text_from_nodes_adds_no_tag_and_no_attribute(text):
         traces = [replace(trace(text, 1, 200, tenant=text), node=text, trace_id=text)]
         replicas = [replica(text, LIVE, hinted_handoff_targets=[text])]
         document = DocumentReplicasView(ID, 7, [text], replicas)
-        htmls = render_recent_documents(traces), render_document(document, traces, [], None)
+        htmls = render_recent_documents(traces), render_document(document, traces, [], None, 0)
         return [(page.tags, page.attributes) for page in map(Page, htmls)]
 
     assert pages(f"<i x>{text}") == pages("plain")

@@ -38,6 +38,8 @@ from scripts.bench.subjects import measure_subjects
 from scripts.bench.tables import balancers_table, default_table, requests_table
 from scripts.bench.traffic import Plan, measure_kinds
 from scripts.bench.uploads import measure_uploads
+from scripts.bench.verbs import breadth
+from scripts.bench.verbs import table as verbs
 from scripts.bench.versions import THIS_TREE, check_out
 from scripts.command import run
 from scripts.stage.balancers import missing
@@ -62,6 +64,7 @@ _TABLES: Final = {
     "peers": list(peers.ROWS_BY_NAME),
     "secrets": secrets.ROWS,
     "scaling": list(scaling.ROWS_BY_NAME),
+    "verbs": ["verbs"],
     "page-view": ["page-view"],
     "node-loss": ["node-loss"],
     "sealing": [*sealing.ROWS_BY_NAME, sealing.START_ROW],
@@ -82,6 +85,7 @@ _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "logins": measure_logins,
     "large": measure_large,
     "uploads": measure_uploads,
+    "breadth": breadth.measure_breadth,
 }
 _ONLY_HELP: Final = " ".join(
     (
@@ -216,6 +220,9 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         work.append(
             partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
         )
+    if "verbs" in names:
+        count = rounds or verbs.ROUNDS
+        work.append(partial(verbs.measure_verbs, say=_say, versions=versions, rounds=count))
     if "page-view" in names:
         count = rounds or page_views.ROUNDS
         work.append(

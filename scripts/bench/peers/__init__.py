@@ -3,6 +3,7 @@
     hosting.py    starts their processes       table.py      the operations, loads and results
     postgres.py   valkey.py   etcd.py          floor.py      a minimal C baseline
     vault.py      only for logins (``scripts.bench.secrets``)
+    mongodb.py    only through its client (``scripts.bench.verbs``)
 
 Rules
 -----

@@ -1,0 +1,58 @@
+"""Runs the bursts of one client: ``python worker.py CALLER``.
+
+The first line of input is the target. Each further line is a burst, and gets one line of output.
+This file is run by its path, so that PYTHONPATH can select the client of another version.
+"""
+
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from inspect import isawaitable
+from random import randbytes
+from resource import RUSAGE_CHILDREN, getrusage
+from typing import Any
+
+import uvloop
+
+
+def _cpu_s() -> float:
+    children = getrusage(RUSAGE_CHILDREN)
+    return time.process_time() + children.ru_utime + children.ru_stime
+
+
+async def _call_for_each(call: Callable[[Any], Any], items: Sequence[Any], tasks: int) -> list[Any]:
+    results, numbered = [None] * len(items), enumerate(items)
+
+    async def work() -> None:
+        for number, item in numbered:
+            result = call(item)
+            results[number] = await result if isawaitable(result) else result
+
+    await asyncio.gather(*(work() for _ in range(tasks)))
+    return results
+
+
+def main() -> None:
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        connect = getattr(import_module("callers"), sys.argv[1])
+        calls = runner.run(connect(json.loads(sys.stdin.readline())))
+        print(json.dumps([*calls]), flush=True)
+        names: list[Any] = []
+        for burst in map(json.loads, sys.stdin):
+            operation, items = burst["operation"], names
+            if creates := operation.endswith(("create", "put")):
+                items = [randbytes(burst["size"] // 2).hex() for _ in range(burst["count"])]
+            is_bulk, started = operation.startswith("bulk"), (_cpu_s(), time.perf_counter())
+            results = runner.run(
+                _call_for_each(calls[operation], [items] if is_bulk else items, burst["in_flight"])
+            )
+            print(json.dumps([_cpu_s() - started[0], time.perf_counter() - started[1]]), flush=True)
+            if creates:
+                names = results[0] if is_bulk else results
+
+
+if __name__ == "__main__":
+    main()

@@ -6,6 +6,7 @@ whole history is judged.
 """
 
 import asyncio
+from contextlib import nullcontext
 from random import Random
 
 from kvnode.node import DISK_CHECK_INTERVAL_S
@@ -114,7 +115,9 @@ def random_history(kind, seed, plan=None, **shares):
             await _live_with_sickness_alone(cluster, clients, faults)
         await _use_everything(cluster, clients)
         if "full_disks" in features:
-            await probe_full_disks(cluster, plan)
+            following = next((one for one in clients if isinstance(one, Following)), None)
+            with following.running() if following else nullcontext():
+                await probe_full_disks(cluster, plan)
         await sealed(cluster)
         await wrapped(cluster)
         if "total_loss" in features:

@@ -37,6 +37,8 @@ _SETTLED_S = 20.0
 #: How long a failing probe is repeated. An interrupted take has lost its reservations by then.
 _RETRIED_S = TAKE_TIMEOUT_MAX_S + 1.0
 _PAUSE_S = 1.0
+#: A follower that has just started may stand by for 20 s before its verdict.
+_VERDICT_S = 60.0
 _CRASHES_WHILE_FULL = (0, 1, 2, 5)
 #: The key of erased content is destroyed by then, even on a replica that has missed the request.
 _DESTROYED_S = 30.0
@@ -98,6 +100,14 @@ async def remove_from_full_disks(cluster, crashes):
         for number in range(len(removals))
     ]
     await fill_all_disks(cluster, crashes)
+    await cluster.until_none(
+        lambda: [
+            f"I98: {one.name} waits for its follower"
+            for one in cluster.alive()
+            if one.serving.replica.states.closed_reason()
+        ],
+        _VERDICT_S,
+    )
     for number, (remove, one) in enumerate(zip(removals, created, strict=True)):
         row, disks = record_key(one.document_id), [cluster.nodes[name].disk for name in members]
         keys = [(disk, key) for disk in disks if (key := disk.key_of(row))]

@@ -11,6 +11,7 @@ Rules
 """
 
 import asyncio
+from contextlib import contextmanager
 
 from tests.simulation.checker import followed
 from tests.simulation.checker.followed import BackupWatch
@@ -215,6 +216,13 @@ class Following(Trouble):
                 self._aging.plan_restore(self._old_disks)
         for each in (self._main, self._second, self._cron):
             each.kill()
+
+    @contextmanager
+    def running(self):
+        """Run the follower again after ``probe``, because a full stop waits for its verdict."""
+        self._supervise()
+        yield
+        self._main.kill()
 
     def _uncleaned(self):
         for each in (self._main, self._second):

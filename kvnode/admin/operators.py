@@ -21,14 +21,13 @@ Rules
 """
 
 from collections.abc import Callable, Mapping
-from secrets import token_hex
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from kvnode.capacity.tokenchecks import TokenCache, TooManyInvalidTokens
 from kvnode.errors import Unavailable
-from kvnode.runtime.ports import Clock
+from kvnode.runtime.ports import Clock, Entropy
 from kvnode.security.identity import (
     CA_KEY_HOLDER_PREFIX,
     VALID_NAME_HELP_TEXT,
@@ -233,7 +232,7 @@ class OperatorAuthenticator:
         except Unavailable as error:
             raise AuthError(f"Credentials cannot be checked yet: {error}.", 503) from error
 
-    def begin_session(self, token: str, address: str) -> tuple[str, int]:
+    def begin_session(self, token: str, address: str, entropy: Entropy) -> tuple[str, int]:
         """Exchange an operator's token for a session cookie.
 
         Returns the cookie's value and its lifetime in seconds. Raises AuthError if the token is not
@@ -241,7 +240,7 @@ class OperatorAuthenticator:
         """
         grant = self.verify_token(token, address)
         # A cookie that is pasted as a token must not lead to a session that outlasts its own.
-        session = grant.session or token_hex(_SESSION_ID_BYTES)
+        session = grant.session or entropy.random_bytes(_SESSION_ID_BYTES).hex()
         return self._sign_short_lived_token(replace(grant, session=session), SESSION_LIFETIME_S)
 
     def issue_document_api_token(self, operator: Grant, tenant: str) -> str:

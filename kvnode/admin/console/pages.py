@@ -46,6 +46,7 @@ from kvnode.admin.operators import (
 from kvnode.admin.traces import TraceEndpoints, newest_and_slowest_traces
 from kvnode.errors import MalformedAdminRequest
 from kvnode.node import Node
+from kvnode.runtime.ports import Entropy
 from kvnode.security.tokens import Grant
 from kvnode.topology.ids import DocumentId, format_document_id, is_secret_id, parse_document_id
 from kvnode.topology.settings import NodeSettings, host_and_port
@@ -121,9 +122,10 @@ class SignInPage:
         self,
         operators: OperatorAuthenticator,
         node: str,
+        entropy: Entropy,
         end_session: Callable[[Grant], Awaitable[None]],
     ) -> None:
-        self._authenticator, self._end_session = operators, end_session
+        self._authenticator, self._entropy, self._end_session = operators, entropy, end_session
         page = files("kvnode.admin.console").joinpath("signin.html").read_text(encoding="utf-8")
         self._page_template = page.replace("<!-- node -->", escape(node))
 
@@ -146,7 +148,9 @@ class SignInPage:
             raise web.HTTPRequestTimeout(text="The sign-in form timed out. Try again.\n") from None
         token = str(form.get("token", "")).strip()
         try:
-            session, lifetime_s = self._authenticator.begin_session(token, request.remote or "")
+            session, lifetime_s = self._authenticator.begin_session(
+                token, request.remote or "", self._entropy
+            )
         except AuthError as error:
             return await self._show_form(request, str(error), error.status)
         response = web.HTTPSeeOther("../ui")
@@ -237,8 +241,8 @@ class Console:
             router.add_delete(path, self._proxy_document_request)
         if self._authenticator is not None:
             router.add_post("/ui/subjects/documents", self._proxy_document_request)
-            node_id = self._node.own_settings.id
-            SignInPage(self._authenticator, node_id, self._end_session).add_routes(app)
+            node_id, entropy = self._node.own_settings.id, self._node.entropy
+            SignInPage(self._authenticator, node_id, entropy, self._end_session).add_routes(app)
         router.add_get("/ui/{file}", self._send_static_file)
 
     async def _end_session(self, grant: Grant) -> None:

@@ -65,7 +65,9 @@ class Listening:
             jobs=Jobs(clock),
             log_event_buffer=EventRingBuffer("b00t"),
             trace_endpoints=TraceEndpoints(tracer, None, list),  # type: ignore[arg-type]
-            add_console_routes=SignInPage(operators, "a1", self._end_session).add_routes,
+            add_console_routes=SignInPage(
+                operators, "a1", SystemEntropy(), self._end_session
+            ).add_routes,
             cluster_id=CLUSTER,
             operator_authenticator=operators,
             tls=contexts("a1").ops_server_context,

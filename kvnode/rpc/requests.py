@@ -123,15 +123,18 @@ async def request_with_failover[Request: msgspec.Struct, Response: msgspec.Struc
     request: Request,
     size_bytes: int,
     repeat: Request | None,
+    cut_off_count_max: int = 0,
 ) -> FailoverResult[Response]:
     """Try each node in turn until one responds. Each attempt gets part of the remaining time.
 
     Args:
         repeat: The request to send once a node may have executed the request, or None to stop then.
+        cut_off_count_max: How many nodes that reach too few replicas are passed over. They may be
+            cut off from a majority that the others have.
     """
     loop = asyncio.get_running_loop()
     lost = RpcFailure("unreachable", "no node can be reached", may_have_executed=False)
-    maybe_applied = False
+    maybe_applied, rejection = False, None
     for node in nodes:
         now_s = clock.monotonic_s()
         if now_s >= deadline_s:
@@ -143,6 +146,9 @@ async def request_with_failover[Request: msgspec.Struct, Response: msgspec.Struc
             CURRENT_SPAN.get(), transport, node, op, until_s, request, size_bytes, done
         )
         result = await outcome
+        if isinstance(result, RpcFailure) and result.code == "unavailable" and cut_off_count_max:
+            cut_off_count_max, rejection = cut_off_count_max - 1, result
+            continue
         if not isinstance(result, RpcFailure) or result.code not in _FAILOVER_ERROR_CODES:
             return FailoverResult(result, maybe_applied)
         maybe_applied = maybe_applied or result.may_have_executed
@@ -151,4 +157,4 @@ async def request_with_failover[Request: msgspec.Struct, Response: msgspec.Struc
             if repeat is None:
                 break
             request = repeat
-    return FailoverResult(lost, maybe_applied)
+    return FailoverResult(rejection or lost, maybe_applied)

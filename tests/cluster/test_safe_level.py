@@ -67,7 +67,7 @@ def test_delete_through_each_interface_holds_for_the_reads_of_all(tmp_path):
             for link in cluster.network.links_crossing(["a1"]):
                 link.impairments.append(Impairment(blocks=True))
             for key, delete in deleters.items():
-                # The service and the balancer may first choose the node that is cut off.
+                # The balancer may first choose the node that is cut off.
                 wait_until(lambda key=key, delete=delete: delete(key))
                 assert [name for name, read in readers.items() if read(key)] == [], key
             assert call("GET", f"{alone}/documents?key=bulk&consistency=one").status == 200

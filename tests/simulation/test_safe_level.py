@@ -508,3 +508,15 @@ async def test_node_of_a_large_cluster_gets_all_its_leases_from_one_peer(cluster
         await asyncio.sleep(0.02)
     assert (leased, len(set(asked))) == (owned, 1)
     assert len(asked) <= 10
+
+
+@pytest.mark.parametrize("alone", ["a1", "a2", "a3"])
+@simulated(settings_of(partitions=1), seeds=1)
+async def test_document_service_passes_over_a_node_that_is_cut_off(cluster, alone):
+    document_id = await document(cluster, key="old")
+    cluster.loop.network.partition([alone], [name for name in cluster.nodes if name != alone])
+    await asyncio.sleep(5)
+    assert await read(cluster, DOCS, document_id, SAFE) == "found"
+    await cluster.create(DOCS, "new", key="new", write=SAFE)
+    await cluster.delete(DOCS, document_id, write=SAFE)
+    assert await read(cluster, DOCS, document_id, SAFE) == "deleted"

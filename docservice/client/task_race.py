@@ -19,8 +19,7 @@ class TaskRace:
 
     def start(self, attempt: Coroutine[Any, Any, None], racer: Racer) -> None:
         racer.wake = self._wake
-        # An eager task sends its request at once, and not in the next iteration of the loop.
-        task = asyncio.Task(attempt, loop=self._loop, eager_start=True)
+        task = self._loop.create_task(attempt)
         task.add_done_callback(self._wake)
         self._tasks.append(task)
 

@@ -45,7 +45,8 @@ for (const method of calls) {
   const type = `keyof NonNullable<Parameters<S.Secrets["${method}"]>[1]>`;
   names[type] = await listed(() => client.secrets[method]("", { unknown: 1 }));
 }
-for (const method of methods) {
+// Only `session` has no options.
+for (const method of methods.filter((name) => name !== "session")) {
   const type = `keyof NonNullable<Parameters<S.Stele["${method}"]>[1]>`;
   names[type] = await listed(() => client[method]([], { unknown: 1 }));
 }
@@ -295,7 +296,8 @@ def test_types_have_exactly_the_names_of_the_code_and_of_the_api(project, url):
         "keyof S.TakenSecret": fields(secret_bodies.TakenSecretResponse) | {"data"},
         "S.SecretStatus": {*SecretStatus},
         "keyof S.Erasure": fields(bodies.Erasure),
-        "keyof S.BulkResult": fields(bodies.BulkResult),
+        # Only the operations of combined calls have their own sessions.
+        "keyof S.BulkResult": fields(bodies.BulkResult) - {"session"},
         "keyof S.Problem": fields(Problem),
         "S.ErrorCode": {
             *CATALOGUE,

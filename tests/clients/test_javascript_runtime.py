@@ -43,7 +43,8 @@ const calls = {
   take: [{ key }], delete: [{ key }], getSubjectDocuments: ["ann"], eraseSubject: ["ann"],
   getErasure: ["0".repeat(32)], bulk: [[{ op: "get", key }]],
 };
-assert.equal(Object.keys(calls).length, Object.getOwnPropertyNames(Stele.prototype).length - 1);
+const methods = ["constructor", "session", ...Object.keys(calls)];
+assert.deepEqual(methods.sort(), Object.getOwnPropertyNames(Stele.prototype).sort());
 const dynamic = Object.assign(new Error("dynamic"), { digest: "DYNAMIC", code: "BAILOUT" });
 for (const signal of [dynamic, { $$typeof: Symbol.for("postpone") }, "text", null]) {
   for (const [method, args] of Object.entries(calls)) {

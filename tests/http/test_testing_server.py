@@ -72,7 +72,7 @@ def test_documented_examples_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("shop.token").write_text("token")
     Path("ca.crt").write_text(authority().certificate)
-    assert len(BLOCKS) == 6
+    assert len(BLOCKS) == 7
     typed = {"__name__": "page"}
     with stele.testing.server() as url:
         for block in BLOCKS:

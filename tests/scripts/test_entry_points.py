@@ -61,6 +61,7 @@ SEPARATE_RUNS = {
 RUN_BY = {
     "bench.bare": "scripts/bench/servers.py",
     "bench.page_view_worker": "scripts/bench/page_views.py",
+    "bench.verbs.worker": "scripts/bench/verbs/workers.py",
     "corebuild": "Makefile",
     "corebuild.conda_install": "scripts/corebuild/conda.py",
     "faults": "tests/scripts/test_faults.py",

@@ -11,7 +11,7 @@ import aiohttp
 from kvnode.security.tokens import Grant, Scope, TokenSigner
 from tests.simulation import machine
 from tests.simulation.ports import START_MS
-from tests.simulation.programs import _Connector
+from tests.simulation.support.connector import Connector
 
 TENANTS = ("", "clinic", "shop")
 _DAY_S = 86_400
@@ -161,7 +161,7 @@ class Client:
         """Return a response's status, headers and JSON fields as one dictionary."""
         headers = {"Authorization": f"Bearer {token(self._cluster, tenant)}", **(headers or {})}
         async with (
-            aiohttp.ClientSession(connector=_Connector()) as session,
+            aiohttp.ClientSession(connector=Connector()) as session,
             session.request(method, self.url + target, headers=headers, **options) as response,
         ):
             body = await response.read()

@@ -15,7 +15,7 @@ Rules
 5. A node drops a late write once its client has closed the connection. So a request is abandoned
    soon after one of its writes is cancelled, and its other calls go on alone.
 
-``Combiner`` in the JavaScript client is the same class.
+The JavaScript client's ``Combiner`` follows the same rules.
 """
 
 import asyncio

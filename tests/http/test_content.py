@@ -7,8 +7,9 @@ from random import Random
 
 import pytest
 
-from docservice.http.handlers import bulk as bulks
+from docservice.http.handlers import bulk_groups
 from docservice.http.handlers.call import BULK_READ_BYTES_MAX
+from docservice.http.wire.bodies import BULK_OPERATIONS_MAX
 from kvnode.model.codec import encode
 from kvnode.store import BATCH_BYTES_MAX
 from kvnode.topology.settings import DocumentSettings, HttpSettings
@@ -149,10 +150,10 @@ async def test_bulk_read_stops_fetching_once_the_response_is_full():
         get, before = {"op": "get", "id": json.loads(created.body)["id"]}, served.store.arrived
         results = await bulk(served, [get] * 1000)
         read = [result for result in results if result["status"] == 200]
-        assert len(read) == bulks.RESPONSE_BYTES_MAX // 1_000_000
+        assert len(read) == bulk_groups.RESPONSE_BYTES_MAX // 1_000_000
         assert {result["problem"]["code"] for result in results[len(read) :]} == {"response-full"}
         assert served.store.arrived - before <= len(read) + BULK_READ_BYTES_MAX // 1_000_000
 
 
 def test_bulk_read_of_the_maximum_number_of_2_kib_documents_fits_the_response_size_limit():
-    assert bulks.BULK_OPERATIONS_MAX * (6 * 2048 + 2048) < bulks.RESPONSE_BYTES_MAX
+    assert BULK_OPERATIONS_MAX * (6 * 2048 + 2048) < bulk_groups.RESPONSE_BYTES_MAX

@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import replace
 
 from cluster.backup.format.origin import Origin
-from docservice.http.handlers import bulk
+from docservice.http.handlers import bulk_groups
 from docservice.operations import creates
 from tests.simulation.ablations import instead
 from tests.simulation.copying import paths
@@ -35,6 +35,6 @@ def document_does_not_record_its_key(original, new, entropy, tenant):
     return replace(original(replace(new, key=None), entropy, tenant), key=new.key)
 
 
-@instead(bulk, "to_new_document", "a TTL is extended", exported_and_loaded)
+@instead(bulk_groups, "to_new_document", "a TTL is extended", exported_and_loaded)
 def bulk_create_ignores_the_expiry_time(original, *arguments):
     return replace(original(*arguments), expires_at_ms=0)

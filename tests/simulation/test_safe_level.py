@@ -520,3 +520,18 @@ async def test_document_service_passes_over_a_node_that_is_cut_off(cluster, alon
     await cluster.create(DOCS, "new", key="new", write=SAFE)
     await cluster.delete(DOCS, document_id, write=SAFE)
     assert await read(cluster, DOCS, document_id, SAFE) == "deleted"
+
+
+@pytest.mark.parametrize("alone", ["a1", "a2", "a3"])
+@simulated(settings_of(partitions=1), seeds=1)
+async def test_document_services_takes_pass_over_a_node_that_is_cut_off(cluster, alone):
+    document_id, secrets = await document(cluster), cluster.secrets
+    taken, withdrawn = await secrets.create("a1", 600), await secrets.create("a1", 600)
+    await asyncio.sleep(1)
+    cluster.loop.network.partition([alone], [name for name in cluster.nodes if name != alone])
+    await asyncio.sleep(5)
+    await cluster.take(DOCS, document_id)
+    await secrets.take(DOCS, taken)
+    await secrets.withdraw(DOCS, withdrawn)
+    assert await secrets.status(DOCS, taken) == "taken"
+    assert await read(cluster, DOCS, document_id, SAFE) == "deleted"

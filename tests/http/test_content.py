@@ -144,6 +144,20 @@ async def test_bulk_create_is_split_into_store_batches_by_size():
         assert len(batch) == 1 or sum(map(len, batch)) <= BATCH_BYTES_MAX + 200 * len(batch)
 
 
+async def test_high_content_limit_does_not_split_a_bulk_create_of_small_documents():
+    sizes = []
+    async with serving(documents=LARGE) as served:
+        store = served.store.create
+
+        async def record_batch(records, options, deadline_s):
+            sizes.append(len(records.flat) // 2)
+            return await store(records, options, deadline_s)
+
+        served.store.create = record_batch
+        await bulk(served, [{"op": "create", "content": "small"}] * 50)
+    assert sizes == [50]
+
+
 async def test_bulk_read_stops_fetching_once_the_response_is_full():
     async with serving(documents=LARGE) as served:
         created = await create(served, {"content": "x" * 1_000_000})

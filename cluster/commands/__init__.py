@@ -21,6 +21,7 @@
     settings.py        config get, set, unset    capacity.py     capacity
 
     options.py   shared options, and the printing of results
+    loading.py   imports a command, or only reads its description
     parsing.py   rejects conflicting options, and passes options on to subcommands
     times.py     the options that take a time, and how a command shows their period
     access.py    connects the commands for documents to the HTTP API

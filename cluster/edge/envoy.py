@@ -42,6 +42,7 @@ _CIDR_MATCHING_NO_CLIENT: Final = {"address_prefix": "192.0.2.0", "prefix_len": 
 _STATISTICS_PATHS: Final = ("/stats", "/stats/prometheus", "/clusters", "/listeners", "/ready")
 #: The name of the listener for these paths, and of the Envoy cluster behind it.
 _STATISTICS_NAME: Final = "statistics"
+TRUST_RESOURCE_NAME: Final = "authority"
 
 
 def _format_duration(seconds: float) -> str:
@@ -67,6 +68,7 @@ def envoy_configuration(
     settings: ClusterSettings,
     nodes_files: Mapping[str, str] | None = None,
     secure: LoadBalancerTlsFiles | None = None,
+    trust_file: str | None = None,
 ) -> JsonObject:
     """Return Envoy's bootstrap configuration for a cluster.
 
@@ -74,6 +76,9 @@ def envoy_configuration(
         nodes_files: For each region, the path of a file that holds the output of
             ``envoy_endpoint_discovery_config``. Envoy reloads such a file when it is replaced. If
             this is None, the configuration has a fixed list of the nodes in the cluster file.
+        trust_file: The path of a file that holds the output of ``envoy_trust_config``. A rotation
+            then replaces no Envoy cluster. A new one would reject requests until a node has passed
+            its first health check, which a pause of a moment can fail.
     """
     settings = with_http_limits(settings)
     host = policy.statistics_bind_address(settings, secure)
@@ -111,7 +116,8 @@ def envoy_configuration(
             ],
             "clusters": [
                 *(
-                    _upstream_cluster(settings, region, secure)
+                    _upstream_cluster(settings, region)
+                    | (_upstream_tls(secure, trust_file) if secure else {})
                     | _service_discovery_settings(settings, region, nodes_files)
                     for region in settings.region_names
                 ),
@@ -130,6 +136,16 @@ def envoy_endpoint_discovery_config(settings: ClusterSettings, region: str) -> J
     """Return an Envoy endpoint discovery (EDS) file with the nodes that serve a region."""
     kind = f"{_TYPE_URL_PREFIX}.config.endpoint.v3.ClusterLoadAssignment"
     return {"resources": [{"@type": kind, **_cluster_endpoints_config(settings, region)}]}
+
+
+def envoy_trust_config(secure: LoadBalancerTlsFiles, version: str) -> JsonObject:
+    """Return an Envoy secret discovery (SDS) file with the CA that verifies the nodes."""
+    secret = {
+        "@type": f"{_TYPE_URL_PREFIX}.extensions.transport_sockets.tls.v3.Secret",
+        "name": TRUST_RESOURCE_NAME,
+        "validation_context": _node_validation(secure),
+    }
+    return {"version_info": version, "resources": [secret]}
 
 
 def split_reloadable_resources(
@@ -397,26 +413,31 @@ def _retry_budget() -> JsonObject:
     }
 
 
-def _upstream_cluster(
-    settings: ClusterSettings, region: str, secure: LoadBalancerTlsFiles | None
-) -> JsonObject:
+def _node_validation(secure: LoadBalancerTlsFiles) -> JsonObject:
+    return {
+        "trusted_ca": {"filename": secure.ca_certificate},
+        "match_typed_subject_alt_names": [
+            {"san_type": "DNS", "matcher": {"exact": SHARED_NODE_DNS_NAME}},
+        ],
+    }
+
+
+def _upstream_tls(secure: LoadBalancerTlsFiles, trust_file: str | None) -> JsonObject:
+    """Return the transport socket for requests to nodes, which health checks use too."""
+    kind = "UpstreamTlsContext"
+    if trust_file is None:
+        return _tls_transport_socket(kind, validation_context=_node_validation(secure))
+    source = {"name": TRUST_RESOURCE_NAME, "sds_config": _file_source(trust_file)}
+    return _tls_transport_socket(kind, validation_context_sds_secret_config=source)
+
+
+def _upstream_cluster(settings: ClusterSettings, region: str) -> JsonObject:
     """Return the Envoy cluster for a region: its nodes, with all other nodes as a fallback."""
     per_node = policy.connections_per_node_max(settings)
     limits = ("max_connections", "max_requests", "max_pending_requests")
     thresholds: JsonObject = dict.fromkeys(limits, len(settings.node) * per_node)
     thresholds["retry_budget"] = _retry_budget()
-    upstream_tls = {}
-    if secure:
-        # Health checks use the same transport socket, so they use TLS too.
-        context = {
-            "trusted_ca": {"filename": secure.ca_certificate},
-            "match_typed_subject_alt_names": [
-                {"san_type": "DNS", "matcher": {"exact": SHARED_NODE_DNS_NAME}},
-            ],
-        }
-        upstream_tls = _tls_transport_socket("UpstreamTlsContext", validation_context=context)
     return {
-        **upstream_tls,
         "name": policy.backend_name(region),
         "connect_timeout": _format_duration(policy.CONNECT_TIMEOUT_S),
         "lb_policy": "LEAST_REQUEST",

@@ -18,8 +18,10 @@ from typing import Any, Final
 from cluster.admin.api import NoResponse, copy_node_settings, open_response, send
 from cluster.directory import ClusterDirectory
 from cluster.edge.envoy import (
+    TRUST_RESOURCE_NAME,
     envoy_configuration,
     envoy_endpoint_discovery_config,
+    envoy_trust_config,
     split_reloadable_resources,
 )
 from cluster.edge.policy import READY_PATH, LoadBalancerTlsFiles, backend_name
@@ -93,8 +95,11 @@ def write_reloadable_config(
         for region in settings.region_names
     }
     version = str(time.time_ns())
+    trust_file = _run_file(var, "trust").resolve()
+    if tls_files:
+        replace_file(trust_file, json.dumps(envoy_trust_config(tls_files, version), indent=2))
     bootstrap, contents = split_reloadable_resources(
-        envoy_configuration(settings, files, tls_files),
+        envoy_configuration(settings, files, tls_files, str(trust_file)),
         {kind: str(_run_file(var, kind).resolve()) for kind in ("clusters", "listeners")},
         version,
     )
@@ -109,7 +114,7 @@ def has_reloaded(settings: ClusterSettings, version: str, *, is_drained: bool) -
     Args:
         is_drained: Also require that no connection still uses an earlier version.
     """
-    reported = _query_envoy(settings, "/stats?format=json&filter=_manager")["stats"]
+    reported = _query_envoy(settings, "/stats?format=json&filter=_manager|^sds")["stats"]
     values = {statistic.get("name"): statistic.get("value") for statistic in reported}
     expected: dict[str, object] = {
         "cluster_manager.cds.version_text": version,
@@ -117,6 +122,8 @@ def has_reloaded(settings: ClusterSettings, version: str, *, is_drained: bool) -
         "cluster_manager.warming_clusters": 0,
         "listener_manager.total_listeners_warming": 0,
     }
+    if settings.secure:
+        expected[f"sds.{TRUST_RESOURCE_NAME}.version_text"] = version
     if is_drained:
         expected["listener_manager.total_filter_chains_draining"] = 0
     return all(values.get(name) == value for name, value in expected.items())

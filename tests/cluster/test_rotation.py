@@ -10,6 +10,7 @@ import threading
 import time
 from contextlib import closing, contextmanager
 from http.client import HTTPSConnection
+from urllib.request import urlopen
 
 import msgspec
 import pytest
@@ -283,6 +284,19 @@ def test_local_cluster_rotates_with_its_load_balancer_and_restores_without_old_t
             == 200
         )
         assert [moved.create(address, token)[0] for token in forged] == [401, 401]
+
+
+@pytest.mark.needs("envoy")
+def test_rotation_keeps_what_the_load_balancer_knows_of_the_nodes_health(make_cluster):
+    cluster = make_cluster(nodes=1, config=QUICK, edge=True)
+    cluster.stele("up", "--secure", *cluster.up_options)
+    cluster.stele("rotate", "start")
+    cluster.stele("rotate", "finish")
+    # This reload leaves the CA as it is.
+    cluster.stele("config", "set", "documents.reuse_deleted_keys", "true")
+    port = cluster.var.settings().edge.admin_port
+    with urlopen(f"http://127.0.0.1:{port}/stats?filter=cluster_modified", timeout=30) as response:
+        assert response.read() == b"cluster_manager.cluster_modified: 0\n"
 
 
 def test_operator_files_are_named_in_their_tokens_events_and_by_a_rotation(make_cluster):

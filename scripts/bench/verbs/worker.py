@@ -35,24 +35,25 @@ async def _call_for_each(call: Callable[[Any], Any], items: Sequence[Any], tasks
     return results
 
 
-def main() -> None:
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        connect = getattr(import_module("callers"), sys.argv[1])
-        calls = runner.run(connect(json.loads(sys.stdin.readline())))
-        print(json.dumps([*calls]), flush=True)
-        names: list[Any] = []
-        for burst in map(json.loads, sys.stdin):
-            operation, items = burst["operation"], names
-            if creates := operation.endswith(("create", "put")):
-                items = [randbytes(burst["size"] // 2).hex() for _ in range(burst["count"])]
-            is_bulk, started = operation.startswith("bulk"), (_cpu_s(), time.perf_counter())
-            results = runner.run(
-                _call_for_each(calls[operation], [items] if is_bulk else items, burst["in_flight"])
-            )
-            print(json.dumps([_cpu_s() - started[0], time.perf_counter() - started[1]]), flush=True)
-            if creates:
-                names = results[0] if is_bulk else results
+async def main() -> None:
+    connect = getattr(import_module("callers"), sys.argv[1])
+    calls = await connect(json.loads(sys.stdin.readline()))
+    print(json.dumps([*calls]), flush=True)
+    names: list[Any] = []
+    # The event loop must run between bursts, or a client's heartbeats time out.
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        burst = json.loads(line)
+        operation, items = burst["operation"], names
+        if creates := operation.endswith(("create", "put")):
+            items = [randbytes(burst["size"] // 2).hex() for _ in range(burst["count"])]
+        is_bulk, started = operation.startswith("bulk"), (_cpu_s(), time.perf_counter())
+        results = await _call_for_each(
+            calls[operation], [items] if is_bulk else items, burst["in_flight"]
+        )
+        print(json.dumps([_cpu_s() - started[0], time.perf_counter() - started[1]]), flush=True)
+        if creates:
+            names = results[0] if is_bulk else results
 
 
 if __name__ == "__main__":
-    main()
+    uvloop.run(main())

@@ -17,7 +17,8 @@ from scripts.bench.verbs.workers import JAVASCRIPT, Burst, Worker, stele_target
 from scripts.stage.cluster import redis_config
 
 _ROUNDS: Final = 3
-_SIZES: Final = {"100 bytes": 100, "2 KB": 2000, "1 MB": 1_000_000}
+#: A secret's encryption counts towards the limit, so each size leaves room for it.
+_SIZES: Final = {"100 bytes": 100, "2 KB": 1900, "1 MB": 999_000}
 _OPERATIONS: Final = (
     *("create", "read", "quorum read", "delete", "keyed create", "take", "put", "erase"),
     *("secret create", "secret take"),
@@ -46,7 +47,7 @@ async def measure_breadth(directory: Path, _documents: int | None) -> Table:
     callers = {"asyncio": "asyncio_client", "blocking": "blocking_client", "HTTP": "http"}
     callers |= {"JavaScript": JAVASCRIPT} if shutil.which("node") else {}
     callers |= {"Redis": "redis"} if find_spec("redis") else {}
-    config = f"[documents]\ncontent_bytes_max = {max(_SIZES.values())}\n{redis_config(3)}"
+    config = f"[documents]\ncontent_bytes_max = 1000000\n{redis_config(3)}"
     with ExitStack() as running:
         cluster = Stele(directory / "cluster", config=config)
         running.callback(cluster.close)
@@ -54,6 +55,7 @@ async def measure_breadth(directory: Path, _documents: int | None) -> Table:
         servers, nodes = cluster.serving()
         port = cluster.var.settings().redis.port(nodes[0].port)
         target = stele_target(nodes) | {"redis": f"redis://{nodes[0].host}:{port}"}
+        target["directory"] = str(cluster.var.root)
         workers = [
             Worker(name, caller, target, [servers], running)
             for name, caller in (callers | {_COMMAND: "command"}).items()

@@ -14,6 +14,7 @@ from http.client import HTTPConnection
 from importlib import import_module
 from operator import attrgetter
 from secrets import token_hex
+from select import select
 from typing import Any, Final
 from urllib.parse import urlsplit
 from uuid import uuid4
@@ -77,6 +78,9 @@ async def http(target: Target) -> Calls:
     connection = HTTPConnection(urlsplit(target["urls"][0]).netloc)
 
     def send(method: str, path: str, body: str | None = None) -> bytes:
+        # A node closes an idle connection, which makes it readable.
+        if connection.sock and select([connection.sock], [], [], 0)[0]:
+            connection.close()
         connection.request(method, path, body, {"Content-Type": "application/json"})
         response = connection.getresponse()
         data = response.read()
@@ -116,11 +120,11 @@ async def redis(target: Target) -> Calls:
 
 async def command(target: Target) -> Calls:
     def stele(*words: str, text: str = "") -> str:
-        line = [sys.executable, "-m", "cluster", *words, "--url", target["urls"][0]]
+        line = [sys.executable, "-m", "cluster", *words, "--cluster", target["directory"]]
         return subprocess.run(line, input=text, capture_output=True, text=True, check=True).stdout
 
     return {
-        "create": lambda text: stele("put", "-", text=text).strip(),
+        "create": lambda text: stele("put", text=text).strip(),
         "read": lambda name: stele("get", name),
         "delete": lambda name: stele("rm", name),
     }

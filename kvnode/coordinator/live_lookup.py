@@ -2,15 +2,19 @@
 
 The delete then knows the document's tenant and generation, and the take has the content to return.
 A node that is a replica reads its own disk. Any other node queries one replica, for a whole batch.
+The same query confirms this node's records for a bulk read.
 
 Rules
 -----
 1. A replica returns a record only if it could serve a read at quorum 1 on its own.
 2. Finding nothing proves nothing: the replica may be slow or behind. The caller then
    reads from all replicas, which also reports any error.
+3. Two equal records complete a read at quorum 2, and a safe read if every majority includes one of
+   their replicas. They complete neither while the partition moves.
 """
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvnode.coordinator.batching import WriteBatcher
@@ -19,11 +23,13 @@ from kvnode.coordinator.placement import PeerLatencyEstimator
 from kvnode.coordinator.waiter import CallbackWait
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.model.codec import has_tombstone, verify
+from kvnode.replica.read_leases import covering_count_of
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import FetchLive
 from kvnode.rpc.response_types import LiveRecords
-from kvnode.store import ResultCallback, WriteOptions
+from kvnode.runtime.work import run_concurrently
+from kvnode.store import ReadOptions, ResultCallback, WriteOptions
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId, partition_of
 from kvnode.tracing import CURRENT_SPAN
 
@@ -60,6 +66,34 @@ class LiveLookups:
             return
         item = peer, document_id
         self._batcher.add(self._fetch, item, document_id, 0, _NO_OPTIONS, deadline_s, done, peer)
+
+    async def confirm_all(
+        self, records: Mapping[bytes, bytes], options: ReadOptions, deadline_s: float
+    ) -> set[bytes]:
+        """Return the ids of the records that a peer has too (``kvnode.store.LocalReplica``)."""
+        context, by_peer = self._context, defaultdict[NodeId, list[tuple[NodeId, bytes]]](list)
+        ring = context.placement.ring
+        for document_id in records:
+            partition = partition_of(document_id, self._partitions)
+            targets = context.placement.read_plan(partition, sloppy=False)
+            if (
+                len(targets) > 1
+                and targets[1].node != context.node
+                and partition not in ring.moving_partitions
+                and (not options.is_safe or covering_count_of(ring, partition) <= 2)
+            ):
+                by_peer[targets[1].node].append((targets[1].node, document_id))
+        fetched = await run_concurrently(
+            self._fetch(items, _NO_OPTIONS, deadline_s) for items in by_peer.values()
+        )
+        if context.placement.ring is not ring:
+            return set()
+        return {
+            document_id
+            for items, theirs in zip(by_peer.values(), fetched, strict=True)
+            for (_, document_id), record in zip(items, theirs, strict=True)
+            if record == records[document_id]
+        }
 
     async def _fetch(
         self, items: list[tuple[NodeId, bytes]], _: WriteOptions, deadline_s: float

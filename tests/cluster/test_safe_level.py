@@ -23,7 +23,7 @@ def redis(address, line):
 
 
 def bulk(url, operation, key, headers=None):
-    body = {"operations": [{"op": operation, "key": key}]}
+    body = {"operations": [{"op": operation, "key": key}] * 2}
     response = call("POST", f"{url}/documents/_bulk", body, headers or {})
     return response.json["results"][0]["status"] if response.status == 200 else response.status
 

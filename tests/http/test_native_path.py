@@ -215,6 +215,21 @@ async def test_bulk_reads_use_the_native_path_unless_they_need_three_replicas_or
     assert served.calls.local_quorum_histograms["read"][1].count_by_outcome["ok"] == 2
 
 
+@pytest.mark.parametrize("confirms", [True, False])
+@pytest.mark.parametrize("query", ["", "?r=2"])
+async def test_bulk_reads_that_need_a_peer_are_confirmed_together(served, query, confirms):
+    names = [(await create(served)).rpartition("/")[2] for _ in range(4)]
+    await served.call("DELETE", f"/documents/{names[1]}")
+    body = json.dumps({"operations": [{"op": "get", "id": name} for name in names]}).encode()
+    expected = await served.call("POST", "/documents/_bulk?r=3", body)
+    served.own.has_lease, served.own.confirms, before = False, confirms, served.store.arrived
+    served.own.confirm_all = confirm_all = Mock(wraps=served.own.confirm_all)
+    results = json.loads((await served.call("POST", f"/documents/_bulk{query}", body)).body)
+    assert [result["status"] for result in results["results"]] == [200, 410, 200, 200]
+    assert results["results"][2:] == json.loads(expected.body)["results"][2:]
+    assert (confirm_all.call_count, served.store.arrived - before) == (1, 1 if confirms else 4)
+
+
 @pytest.mark.parametrize("path", ["/objects/k?r=2", "/documents?key=k&r=2"])
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
 async def test_every_route_reads_at_a_quorum_of_two_with_one_confirmation(served, path, method):

@@ -26,6 +26,7 @@ from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.model.codec import encode, header_of
 from kvnode.runtime.system import SystemEntropy
+from kvnode.runtime.work import next_iteration
 from kvnode.security.tokens import Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import partition_of
@@ -386,6 +387,12 @@ class LocalReplica:
         record = self._store.records.get(document_id)
         is_accepted = self.relays and record and accept(encode(document_id, record))
         asyncio.get_running_loop().call_soon(done, None if is_accepted else options)
+
+    async def confirm_all(self, records, _options, _deadline_s):
+        await next_iteration()
+        stored = self._store.records
+        assert records == {name: encode(name, stored[name]) for name in records}
+        return set(records) if self.confirms else set()
 
     def confirm_with_peer(self, partition, document_id, header, options, deadline_s, done):
         assert (options.quorum, options.quorum_in_each_region) == (2, False)

@@ -218,16 +218,28 @@ class GroupExecutor:
             _raise_if_response_full(request)
             return result
 
-        async def finish(at: int, read: PendingRead) -> _OperationResult:
+        results: list[_OperationResult] = [_PENDING_RESULT] * len(operations)
+        unconfirmed: dict[int, PendingRead] = {}
+
+        async def finish(at: int, read: PendingRead, found: FoundDocument | None = None) -> None:
             try:
-                found = await read.finish(by_id=not operations[at].key)
-                return encode_found(at, read.document_id, found)
+                found = found or await read.finish(by_id=not operations[at].key)
+                results[at] = encode_found(at, read.document_id, found)
             except Exception as error:  # noqa: BLE001 (see rule 1)
-                return error
+                results[at] = error
 
-        results: list[_OperationResult] = []
+        async def confirm_and_finish() -> None:
+            reads = [*unconfirmed.values()]
+            try:
+                # A lone read has a path that wastes no round trip if the peer differs.
+                found = await documents.confirm_all(reads) if len(reads) > 1 else [None]
+            except Exception as error:  # noqa: BLE001 (see rule 1)
+                for at in unconfirmed:
+                    results[at] = error
+            else:
+                await run_concurrently(map(finish, unconfirmed, reads, found, strict=True))
 
-        def read_locally_or_yield() -> Iterator[Coroutine[Any, Any, _OperationResult]]:
+        def read_locally_or_yield() -> Iterator[Coroutine[Any, Any, None]]:
             """Serve each get from the local database, or else yield a coroutine that reads it.
 
             The caller starts each coroutine before it advances this generator, so the gets start in
@@ -240,17 +252,21 @@ class GroupExecutor:
                     _raise_if_response_full(request)
                     begun = documents.begin_read(document_id, options, request.deadline_s, session)
                     if isinstance(begun, FoundDocument):
-                        results.append(encode_found(at, document_id, begun))
+                        results[at] = encode_found(at, document_id, begun)
                         continue
                 except Exception as error:  # noqa: BLE001 (see rule 1)
-                    results.append(error)
+                    results[at] = error
                     continue
-                results.append(_PENDING_RESULT)
                 request.used_slow_path = True
-                yield finish(at, begun)
+                if begun.local is None:
+                    yield finish(at, begun)
+                else:
+                    unconfirmed[at] = begun
+            if unconfirmed:
+                yield confirm_and_finish()
 
-        remote_results = iter(await run_concurrently(read_locally_or_yield()))
-        return [next(remote_results) if result is _PENDING_RESULT else result for result in results]
+        await run_concurrently(read_locally_or_yield())
+        return results
 
     async def _execute_creates(
         self,

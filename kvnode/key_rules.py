@@ -15,10 +15,12 @@ from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
     StoreError,
+    UpgradeNotFinalized,
     with_unknown_outcome,
 )
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.endings import UNKNOWN_ENDING, Cause, Ending
+from kvnode.model.generations import name_as_predecessor
 from kvnode.model.record import Create, Record, Status, Tombstone
 from kvnode.model.repeats import first_result_of_put
 from kvnode.store import QuorumLevel, WriteOptions, WriteResult
@@ -97,6 +99,31 @@ def ended_record_of(error: IdempotencyKeyDeleted) -> Record | None:
         ending = Ending(Cause.EXPIRED, expires_at_ms)
     named = generation, created_at_ms, expires_at_ms
     return Record(None, Tombstone(deleted_at_ms, purge_at_ms, bool(erased), *named, ending=ending))
+
+
+def predecessor_in(error: IdempotencyKeyDeleted) -> int | None:
+    """Return the number with which a rejected create can follow its key's ended document."""
+    ended = ended_record_of(error)
+    return None if ended is None else name_as_predecessor(ended)
+
+
+def other_predecessor_error() -> IdempotencyKeyDeleted:
+    """Return the error for a create whose key is free, but lacks the predecessor that it names."""
+    return IdempotencyKeyDeleted(
+        "the request names a predecessor that is not the key's latest document, so nothing was "
+        "stored"
+    )
+
+
+def older_peer_error() -> UpgradeNotFinalized:
+    """Return the error for a create with a predecessor, while a process of release 0.9 runs.
+
+    Such a process leaves no trace of a delete, whose retry could then remove the new document.
+    """
+    return UpgradeNotFinalized(
+        "a put cannot reuse a deleted key while a node or a document service of release 0.9 is "
+        "running, so nothing was stored; upgrade them all first"
+    )
 
 
 def _has_content_and_subjects_of(held: Create, wanted: Create) -> bool:

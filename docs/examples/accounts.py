@@ -1,7 +1,6 @@
 """User accounts: unique names, login codes, personal records, "my data" and "delete my account".
 
-The token needs the scopes create, read, delete and read-subjects. To free the name of a deleted
-account, the cluster needs ``documents.reuse_deleted_keys``.
+The token needs the scopes create, read, delete and read-subjects.
 """
 
 import secrets
@@ -22,10 +21,11 @@ class Accounts:
         """Return a new user's id, or None if the name is taken."""
         # A returning person gets a new id, so that no earlier erasure concerns them.
         user = secrets.token_hex(16)
+        key = f"name/{name}"
         try:
             # Unlike a create, a put has one winner in all regions, so it needs them all.
             # The content is unique, so a repeat succeeds only if this call has the name.
-            until_known(lambda: self.store.put(user, key=f"name/{name}", subjects=[user]))
+            until_known(lambda: self.store.put(user, key=key, subjects=[user], reuse_deleted=True))
         except stele.ObjectConflict:
             return None
         return user

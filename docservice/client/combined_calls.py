@@ -104,7 +104,8 @@ class CombiningCore(ClientCore, ABC):
     async def _send_combined(
         self, kind: Kind, endpoint: Endpoint, calls: list[Call]
     ) -> list[Share]:
-        request = combined_wire.combined_request(kind, [call.encoded for call in calls])
+        nonce = combined_wire.share_nonce(kind, (call.operation for call in calls))
+        request = combined_wire.combined_request(kind, [call.encoded for call in calls], nonce)
         response = None
         try:
             attempt = await self._prepare(SingleRound, request, calls[0].deadline_s)

@@ -3,7 +3,7 @@
 ``docservice.client.combining`` has the rules. This module does no IO.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -82,10 +82,21 @@ def encode_call(operation: Operation, session_tokens: str | None) -> bytes:
     )
 
 
-def combined_request(kind: Kind, encoded_calls: Sequence[bytes]) -> Request:
+def share_nonce(kind: Kind, operations: Iterable[Operation]) -> str:
+    """Return a nonce for combined deletes, and note it in each for a retry of its own."""
+    if kind.name != "delete":
+        return ""
+    nonce = wire.new_nonce()
+    for operation in operations:
+        operation["nonce"] = nonce
+    return nonce
+
+
+def combined_request(kind: Kind, encoded_calls: Sequence[bytes], nonce: str) -> Request:
     headers = {**wire.JSON_HEADERS, wire.COMBINED_HEADER: "true"}
     if kind.name == "delete":
         headers[wire.GENERATION_HEADER] = wire.UNKNOWN_GENERATION
+        headers[wire.DELETE_NONCE_HEADER] = nonce
     if kind.has_unique_key:
         headers["Prefer"] = "unique-key"
     return Request(

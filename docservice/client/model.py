@@ -273,6 +273,8 @@ class NewDocument(Redacted, frozen=True):
     subject_key_id: str | None = None
     #: The region whose majority alone decides a take. It is short for ``attributes={"home": ...}``.
     home: str | None = None
+    #: The ``problem.predecessor`` of the error that this create has got. It then reuses its key.
+    predecessor: int | None = None
 
     def __rich_repr__(self) -> ShownFields:
         data = self.content.encode() if isinstance(self.content, str) else self.content
@@ -295,6 +297,8 @@ class NewDocument(Redacted, frozen=True):
         if self.ttl_seconds is not None:
             force_setattr(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))
         arguments.instance(self.reuse_expired_key, "reuse_expired_key", bool)
+        if self.predecessor is not None:
+            force_setattr(self, "predecessor", arguments.whole(self.predecessor, "predecessor"))
         if self.expires_at_ms is not None:
             expires_at_ms = arguments.whole(self.expires_at_ms, "expires_at_ms")
             force_setattr(self, "expires_at_ms", expires_at_ms)

@@ -54,7 +54,7 @@ def _split_quorum(field: QuorumField) -> tuple[int, QuorumLevel]:
 
 
 def omitting_unset_last(
-    request: Fetch | ReadRequest | DeleteRequest | TakeRequest,
+    request: Fetch | CreateRequest | ReadRequest | DeleteRequest | TakeRequest,
 ) -> Sequence[Any]:
     """Return a request's fields. The last is sent only if it is set, as release 0.9 lacks it."""
     fields = msgspec.structs.astuple(request)
@@ -208,15 +208,17 @@ class CreateRequest(RecordRequest):
     quorum: QuorumField
     sloppy: bool
     each_region: bool
+    predecessor: Annotated[int, Meta(ge=0)] = 0
 
     @classmethod
     def of(cls, document_id: bytes, record: bytes, options: WriteOptions) -> Self:
-        quorum, each_region = quorum_field(options), options.quorum_in_each_region
-        return cls(document_id, record, options.key_flags, quorum, options.sloppy, each_region)
+        level = quorum_field(options), options.sloppy, options.quorum_in_each_region
+        return cls(document_id, record, options.key_flags, *level, options.predecessor)
 
     @property
     def options(self) -> WriteOptions:
-        return _write_options(self).with_key_flags(self.key_flags)
+        options = _write_options(self).with_key_flags(self.key_flags)
+        return msgspec.structs.replace(options, predecessor=self.predecessor)
 
 
 class CreateAll(FieldStruct):

@@ -291,6 +291,7 @@ _JAVASCRIPT_NAMES = {
     "created_at": "createdAt",
     "expires_at": "expiresAt",
     "create_only": "createOnly",
+    "reuse_deleted": "reuseDeleted",
     "media_type": "mediaType",
     "deadline_s": "deadlineMs",
     "try_timeout_s": "tryTimeoutMs",

@@ -126,6 +126,20 @@ def test_lost_response_stores_each_document_once(combining, proxy, reusing, name
     assert sorted(one["id"] for one in made) == sorted(one.id for one in stored)
 
 
+def test_retry_of_a_delete_has_the_nonce_of_its_combined_request(combining, proxy):
+    proxy.otherwise = _if_combined(faults.hang_up)
+    combining.together(*[("delete", {"key": f"nonce-{number}"}, {}) for number in range(6)])
+    expected, retried = {}, {}
+    for request in proxy.requests:
+        nonce = request.headers.get("delete-nonce")
+        if _is_combined(request):
+            expected |= {one["key"]: nonce for one in json.loads(request.body)["operations"]}
+        elif nonce:
+            retried[request.target.partition("key=")[2]] = nonce
+    assert expected
+    assert expected.items() <= retried.items()
+
+
 def test_rejection_ends_the_combining_for_a_while(combining, proxy):
     proxy.otherwise = _if_combined(FAULTS["old-node"])
     for is_first in (True, False):

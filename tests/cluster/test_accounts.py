@@ -9,7 +9,7 @@ import stele
 
 from cluster.local.credentials import authority_file
 from scripts.browser import chromium, open_page
-from scripts.stage.cluster import REUSE_CONFIG, wait_until
+from scripts.stage.cluster import wait_until
 from tests.examples.accounts import *  # noqa: F403 (these tests run here too)
 from tests.examples.accounts import Accounts
 from tests.support.clusters import QUICK, Cluster
@@ -25,7 +25,7 @@ _ALL_SCOPES = "create,read,delete,read-subjects"
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory):
-    cluster = Cluster(tmp_path_factory.mktemp("accounts"), config=QUICK + REUSE_CONFIG, edge=True)
+    cluster = Cluster(tmp_path_factory.mktemp("accounts"), config=QUICK, edge=True)
     try:
         cluster.stele("up", "--secure", *cluster.up_options)
         yield cluster
@@ -104,6 +104,8 @@ def test_put_command_reuses_a_key_only_if_asked(secure):
     assert "already has a document" in put(b"1", "--create-only", exit_code=1)
     secure.stele("take", "--key", "otp")
     assert "`stele put --reuse`" in put(b"2", exit_code=1)
+    assert "documents.reuse_deleted_keys true" in put(b"2", "--reuse", exit_code=1)
+    secure.stele("config", "set", "documents.reuse_deleted_keys", "true")
     put(b"2", "--reuse")
     assert secure.stele("get", "--key", "otp").stdout == "2"
     assert "needs a key" in secure.stele("put", "--reuse", content=b"3", exit_code=2).stderr

@@ -13,7 +13,7 @@ from tests.examples.accounts import Accounts
 @pytest.fixture
 def accounts():
     with (
-        stele.testing.server(secure=True, reuse_deleted_keys=True) as url,
+        stele.testing.server(secure=True) as url,
         stele.Client(url, token=url.token) as store,
     ):
         yield Accounts(store, {})

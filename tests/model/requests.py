@@ -18,7 +18,8 @@ from docservice.operations.deletes import Deletion
 from docservice.operations.documents import DocumentService
 from docservice.operations.keys import KeyNotFound, KeyService, object_quorums
 from docservice.sessions.session import Session
-from kvnode.errors import StoreError
+from kvnode.errors import IdempotencyKeyDeleted, StoreError
+from kvnode.key_rules import predecessor_in
 from kvnode.model.attributes import Attributes
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, WriteOptions
@@ -84,6 +85,8 @@ class Kind(NamedTuple):
     is_misdated: bool = False
     #: Whether the cluster's default level is "one", so that a put elects only a reuse everywhere.
     has_default_of_one: bool = False
+    #: Whether a put that meets a deleted key is sent again with its predecessor.
+    reuses_deleted: bool = False
 
     @property
     def is_safe(self):
@@ -92,6 +95,7 @@ class Kind(NamedTuple):
 
 
 PUT = Kind("put", Action.PUT, Reach.EVERYWHERE)
+REUSING_PUT = PUT._replace(name="put that reuses a deleted key", reuses_deleted=True)
 PUT_AT_ONE = PUT._replace(name="put with a default level of one", has_default_of_one=True)
 #: Only for one region, because creates of one key may conflict between regions.
 CREATE = Kind("create", Action.CREATE, Reach.EVERYWHERE)
@@ -214,6 +218,8 @@ class Requests:
     def _call(self, kind, argument):
         how = _DEADLINE_S, Session()
         match kind.action:
+            case Action.PUT if kind.reuses_deleted:
+                return self._put_reusing(self._new_document(argument))
             case Action.PUT if kind.is_weak:
                 return self._keys.put(self._new_document(argument), self._weak, *how)
             case Action.PUT if kind.has_default_of_one:
@@ -238,6 +244,13 @@ class Requests:
             case Action.TAKE:
                 return self._keys.take(KEY, *how)
         return self._keys.get(KEY, self._weak if kind.is_weak else self._default, *how)
+
+    async def _put_reusing(self, new):
+        put = partial(self._keys.put, new, self._default, _DEADLINE_S, Session())
+        try:
+            return await put()
+        except IdempotencyKeyDeleted as deleted:
+            return await put(predecessor=predecessor_in(deleted))
 
     def _new_document(self, value):
         ttl_s = TTL_MS // 1000 if value.has_ttl else None

@@ -25,6 +25,7 @@ from tests.model.requests import (
     REGIONAL_PUT,
     RELEASE,
     RESEND,
+    REUSING_PUT,
     START_REPLAY,
     TAKE,
     UNREAD_DELETE,
@@ -89,6 +90,7 @@ class Scope(NamedTuple):
 _USUAL = [PUT, DELETE, TAKE]
 _TAKES_AND_ERASURE = [[PUT], [TAKE], [PUT], [TAKE], [ERASE], [PUT]]
 _RELEASES = [[PUT, RELEASE, WEAK_RELEASE]] * 4
+_BY_PREDECESSOR = [[PUT], [DELETE, TAKE], [REUSING_PUT], [DELETE, RELEASE, TAKE, REUSING_PUT]]
 _REPLAY = [
     [PUT, START_REPLAY],
     [PUT, START_REPLAY],
@@ -99,6 +101,7 @@ SCOPES = {
     "majority": Scope(ONE_REGION, [_USUAL] * 4, 3),
     "majority-reuse": Scope(ONE_REGION, [_USUAL] * 3, 3, reuses_deleted_keys=True),
     "majority-erase": Scope(ONE_REGION, _TAKES_AND_ERASURE, 3, NEVER, reuses_deleted_keys=True),
+    "predecessor": Scope(ONE_REGION, _BY_PREDECESSOR, 1),
     "creates": Scope(ONE_REGION, [[CREATE, PUT, DELETE]] * 3, 2),
     "release": Scope(ONE_REGION, _RELEASES, 2, ALWAYS),
     "release-reuse": Scope(ONE_REGION, _RELEASES, 2, ALWAYS, reuses_deleted_keys=True),

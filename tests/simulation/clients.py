@@ -154,8 +154,9 @@ class Clients:
         new = replace(new, request_nonce=how.get("nonce", ""))
 
         def call(keys, *how):
-            return keys.put(new, quorums, *how)
+            return keys.put(new, quorums, *how, predecessor=predecessor)
 
+        predecessor = how.get("predecessor", 0)
         options = quorums.create_only if create_only else quorums.write
         how["reuses_everywhere"] = options.reuses_key_in_each_region
         return await self._request_by_key(call, Kind.CREATE, via, key, options, new=new, **how)
@@ -254,6 +255,7 @@ class Clients:
         if_match=None,
         reuses_everywhere=False,
         nonce="",
+        predecessor=0,
         is_unique=False,
         is_safe=False,
     ):
@@ -266,6 +268,7 @@ class Clients:
         operation.document_id, operation.erases = document_id, erases
         operation.key, operation.by_key, operation.if_match = key, key is not None, if_match
         operation.reuses_everywhere, operation.nonce = reuses_everywhere, nonce
+        operation.predecessor = predecessor
         if new is not None:
             operation.content, operation.key = content_as_bytes(new.content).decode(), new.key
             operation.ttl_s, operation.create_only = new.ttl_s, new.fail_if_key_exists

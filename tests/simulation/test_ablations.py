@@ -34,6 +34,7 @@ from tests.simulation.ablations import (
     lifetimes,
     node_keys,
     period_recovery,
+    predecessors,
     read_errors,
     receipts,
     regions,
@@ -60,7 +61,7 @@ REGISTERED = (
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
     *(node_keys, read_errors, repeatable_takes, repeats, safe_level, sealing, secrets),
-    *(aging, closing, corpus, following, period_recovery, sick_nodes, starts, waits),
+    *(aging, closing, corpus, following, period_recovery, predecessors, sick_nodes, starts, waits),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

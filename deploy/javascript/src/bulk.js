@@ -5,6 +5,7 @@
 /** @import { Session } from "./session.js" */
 import { Dispatch } from "./dispatch.js";
 import { SteleError, failedResult, withAbortOutcome } from "./errors.js";
+import { randomKey } from "./operations.js";
 import { backoffMs, isConclusive, isTransient } from "./policy.js";
 import { bulkRequest } from "./requests.js";
 import { redacted, withAccessors } from "./results.js";
@@ -29,11 +30,12 @@ export async function runBulk(shared, session, call, checked, isOnlyBatch) {
   );
   let pending = [...checked.keys()].filter((index) => !(checked[index] instanceof SteleError));
   const maybeApplied = new Set();
+  const nonce = randomKey();
   for (let retry = 0, isFirst = true; pending.length; isFirst = false) {
     const sent = pending.map((index) => operations[index]);
     let response;
     try {
-      response = await new Dispatch(shared, call, bulkRequest(sent)).run();
+      response = await new Dispatch(shared, call, bulkRequest(sent, nonce)).run();
     } catch (error) {
       if (!(error instanceof SteleError)) throw error;
       if (error.code === "body-too-large" && isFirst && sent.length > 1) {

@@ -9,7 +9,7 @@ import { Delivery } from "./exchange.js";
 import { HEDGED_BODY_BYTES_MAX } from "./hedging.js";
 import { hasChosenKey } from "./operations.js";
 import { History, isTransient } from "./policy.js";
-import { combinedRequest, kindOf, setsChosenKey } from "./requests.js";
+import { DELETE_NONCE_HEADER, combinedRequest, kindOf, setsChosenKey } from "./requests.js";
 import { Session } from "./session.js";
 
 const CALLS_MAX = 64;
@@ -124,7 +124,10 @@ export class Combiner {
     const group = { controller: new AbortController(), members };
     const { signal } = group.controller;
     const call = { ...first, signal, session: new Session(), effects: { count: 0 } };
+    const nonce = request.headers?.[DELETE_NONCE_HEADER];
     for (const member of members) {
+      // A delete's own retry must find the trace that this request leaves.
+      if (nonce && member.request.headers) member.request.headers[DELETE_NONCE_HEADER] = nonce;
       member.group = group;
       member.call.effects.count++;
     }

@@ -29,7 +29,7 @@ const DOCUMENT_FIELDS = [
 ];
 const BULK_CREATE_FIELDS = [
   ...["op", "content", "encoding", "idempotency_key", "ttl_seconds", "attributes", "subjects"],
-  ...["expires_at_ms", "reuse_expired_key", "subject_hashes", "subject_key_id"],
+  ...["expires_at_ms", "reuse_expired_key", "predecessor", "subject_hashes", "subject_key_id"],
 ];
 export const hasChosenKey = Symbol("hasChosenKey");
 
@@ -140,12 +140,16 @@ function checkBulkCreateFields(given) {
   if (given.expires_at_ms != null && !Number.isSafeInteger(given.expires_at_ms)) {
     throw wrongType(given.expires_at_ms, "expires_at_ms", "a whole number of milliseconds");
   }
+  if (given.predecessor != null && !Number.isSafeInteger(given.predecessor)) {
+    throw wrongType(given.predecessor, "predecessor", "the number in problem.predecessor");
+  }
   const subject_hashes = checkTexts(given.subject_hashes, "subject_hashes");
   return {
     attributes: checkAttributes(given.attributes),
     subjects: checkTexts(given.subjects, "subjects"),
     expires_at_ms: given.expires_at_ms ?? undefined,
     ...checkFlag("reuse_expired_key", given.reuse_expired_key),
+    predecessor: given.predecessor ?? undefined,
     subject_hashes,
     subject_key_id: subject_hashes && checkText(given.subject_key_id, "subject_key_id"),
   };

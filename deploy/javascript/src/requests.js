@@ -17,6 +17,8 @@ export const PRINTABLE_ASCII = /^[ -~]+$/;
 export const UNKNOWN_GENERATION = "unknown";
 // By this header, a server recognises a put, a take or a withdrawal that arrives twice.
 export const NONCE_HEADER = "Request-Nonce";
+// By this one, it recognises the retry of a delete that does not know its generation.
+export const DELETE_NONCE_HEADER = "Delete-Nonce";
 const BULK_PATH = "/documents/_bulk";
 // Below nginx's default limit of 1 MiB. A larger operation is sent alone.
 const BULK_BYTES_MAX = 1_000_000;
@@ -111,13 +113,16 @@ export function requestFor(operation) {
 
 /**
  * @param {Operation[]} operations
+ * @param {string} [nonce] The retries of its deletes need the same one.
  * @returns {Request}
  */
-export function bulkRequest(operations) {
+export function bulkRequest(operations, nonce = "") {
   const accepts = hasResults(operations.length);
   const headers = uniqueKeyHeaders(operations);
-  if (operations.some(({ op }) => op === "delete"))
+  if (operations.some(({ op }) => op === "delete")) {
     headers["Stele-Generation"] = UNKNOWN_GENERATION;
+    headers[DELETE_NONCE_HEADER] = nonce;
+  }
   return { method: "POST", path: BULK_PATH, body: { operations }, headers, operations, accepts };
 }
 
@@ -128,7 +133,8 @@ export function bulkRequest(operations) {
  * @returns {Request}
  */
 export function combinedRequest(single, encoded) {
-  const { headers } = bulkRequest([/** @type {Operation} */ (single.combinesAs)]);
+  const nonce = single.headers?.[DELETE_NONCE_HEADER];
+  const { headers } = bulkRequest([/** @type {Operation} */ (single.combinesAs)], nonce);
   return {
     method: "POST",
     path: BULK_PATH,

@@ -9,6 +9,7 @@ Rules
    (``kvnode.capacity.scheduler``).
 3. A create with ``reuse_expired_key`` may start its key's next generation, but never after a delete
    or a take. Bulk requests are repeated, so it must not bring back the expired document either.
+4. A create with ``predecessor`` may follow only that document, however it has ended.
 """
 
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping, Sequence
@@ -46,6 +47,7 @@ from docservice.http.wire.bodies import (
 from docservice.http.wire.headers import (
     TTL_HEADER,
     has_unique_keys,
+    parse_delete_tag,
     parse_generation,
     ttl_of_json_create,
 )
@@ -167,13 +169,15 @@ class GroupExecutor:
                 await request.wait_for_turn()
             return await self._execute_gets(operations, sessions, request, accesses)
         request.used_slow_path = True
-        delete = partial(self._execute_delete, request, parse_generation(request.headers))
+        generation, tag = parse_generation(request.headers), parse_delete_tag(request.headers)
+        delete = partial(self._execute_delete, request, generation, tag)
         return await run_concurrently(map(delete, operations, sessions, strict=True))
 
     async def _execute_delete(
         self,
         request: BulkRequestState,
         default_generation: WantedGeneration,
+        tag: bytes,
         operation: DeleteOperation,
         session: Session,
     ) -> _OperationResult:
@@ -192,6 +196,7 @@ class GroupExecutor:
                 wait=request.wait,
                 created_at_ms=to_wall_ms(operation.created_at) if operation.created_at else None,
                 read_slot=self._api.bulk_read_slots,
+                tag=tag,
             )
             stored = await documents.delete(wanted)
         except Exception as error:  # noqa: BLE001 (see rule 1)
@@ -288,7 +293,7 @@ class GroupExecutor:
                     new = msgspec.structs.replace(new, ttl_s=ttl_s)
                 if operation.subjects or operation.subject_hashes:
                     new = with_subjects(new, operation, request.caller.subject_service)
-                if options.reuses_key:
+                if options.reuses_key and not options.predecessor:
                     await _reject_repeat_of_expired_document(new, request)
                 wanted.append(new)
             except (RequestRefused, StoreError) as error:
@@ -357,7 +362,9 @@ def _options_for_creates(first: CreateOperation, request: BulkRequestState) -> W
     options = request.quorums.write
     if first.idempotency_key and not has_unique_keys(request.headers):
         options = majority_if_safe(options, request.caller.document_service.copies)
-    if not first.reuse_expired_key:
+    if first.predecessor:
+        options = options.following(first.predecessor)
+    elif not first.reuse_expired_key:
         return options
     is_global = not request.quorums.names_write_quorum
     return msgspec.structs.replace(options, reuses_key=True, reuses_key_in_each_region=is_global)

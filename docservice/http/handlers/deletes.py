@@ -10,6 +10,7 @@ from docservice.http.wire.headers import (
     ORIGIN,
     extract_erase_parameter,
     parse_created_at,
+    parse_delete_tag,
     parse_generation,
     parse_request_nonce,
     prefers_repeatable,
@@ -45,6 +46,7 @@ async def delete(call: Call) -> Reply:
         by_key,
         call.wait_for_delete(),
         created_at_ms,
+        tag=parse_delete_tag(headers),
     )
     stored = await call.caller.document_service.delete(wanted)
     if stored.record.create is not None:

@@ -157,6 +157,11 @@ GENERATION_PARAMETER: Final = header_parameter(
     "Limits a delete to this generation of its key, so that a retry cannot delete the next one. "
     "With `unknown`, the error `generation-required` supplies the number if one is needed.",
 )
+DELETE_NONCE_PARAMETER: Final = header_parameter(
+    "Delete-Nonce",
+    "With `Stele-Generation: unknown`, a new random value for each call, like Request-Nonce. A "
+    "retry with that value succeeds without effect if a put has reused the key since.",
+)
 CREATED_AT_PARAMETER: Final = header_parameter(
     "Document-Created-At",
     "With a number in Stele-Generation, the `created_at` of the document to delete, because "

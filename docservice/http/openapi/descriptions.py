@@ -130,6 +130,7 @@ DELETE: Final = Description(
         header_parameter("If-None-Match", "The document must have none of these ETags."),
         components.ERASE_PARAMETER,
         components.GENERATION_PARAMETER,
+        components.DELETE_NONCE_PARAMETER,
         components.CREATED_AT_PARAMETER,
     ],
     {"204": Success("Deleted.", ("Stele-Receipt", *_DOCUMENT_RESPONSE_HEADERS))},
@@ -166,6 +167,7 @@ BULK: Final = Description(
     [
         *components.DIGEST_PARAMETERS,
         components.GENERATION_PARAMETER,
+        components.DELETE_NONCE_PARAMETER,
         components.TTL_PARAMETER,
         header_parameter("Prefer", components.UNIQUE_KEY_DESCRIPTION),
         header_parameter(
@@ -328,6 +330,14 @@ PUT_OBJECT: Final = Description(
         header_parameter(
             "If-None-Match",
             "With `*`, fail if the key already has a document, even one with the same content.",
+        ),
+        header_parameter(
+            "Stele-Predecessor",
+            "Reuses a deleted key. Send the field `predecessor` of the 409 that the PUT gets "
+            "without this header. The PUT then follows that document and no other, so it is safe "
+            "to repeat.",
+            type="integer",
+            minimum=1,
         ),
         components.NONCE_PARAMETER,
         *components.DIGEST_PARAMETERS,

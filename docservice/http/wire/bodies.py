@@ -45,6 +45,7 @@ from docservice.http.wire.times import Timestamp, format_time
 from docservice.operations.subjects import SUBJECT_RULE, SubjectService
 from kvnode import native
 from kvnode.model.attributes import NO_ATTRIBUTES, Attributes, client_attributes_json
+from kvnode.model.generations import PREDECESSOR_MAX
 from kvnode.model.record import (
     CONTENT_BYTES_MAX,
     DEFAULT_CONTENT_BYTES_MAX,
@@ -116,6 +117,15 @@ _ReuseFlag = Annotated[
     bool,
     Meta(description="Create the document even if its key had another one, which has expired."),
 ]
+_Predecessor = Annotated[
+    int,
+    Meta(
+        ge=1,
+        le=PREDECESSOR_MAX,
+        description="From the error that the create gets without this field. The document then "
+        "follows the key's ended document, and no other.",
+    ),
+]
 #: The limit is only in the schema, because ``SubjectService`` enforces it.
 _SUBJECTS_SCHEMA: Final = {"maxItems": SUBJECTS_PER_DOCUMENT_MAX}
 Subjects = Annotated[
@@ -179,9 +189,12 @@ class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
     subject_hashes: _SubjectHashes | UnsetType | None = UNSET
     subject_key_id: _SubjectKeyId | UnsetType | None = UNSET
     session: _OwnSession | UnsetType | None = UNSET
+    predecessor: _Predecessor | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_valid_key(self.idempotency_key)
+        if self.predecessor and not self.idempotency_key:
+            raise ValueError("Expected the field 'idempotency_key' with 'predecessor'")
 
 
 class _RawAttributes(msgspec.Struct):

@@ -45,7 +45,7 @@ _POSITIVE_INTEGER_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,14}")
 #: quotation mark after the name would be escaped there.
 _FIELD_NAME_PATTERN: Final = re.compile(
     rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase'
-    rb"|generation|created_at"
+    rb"|generation|created_at|predecessor"
     rb'|expires_at_ms|reuse_expired_key|subjects|subject_hashes|subject_key_id)"\s*:'
 )
 
@@ -104,6 +104,8 @@ def explain_invalid_operation(part: bytes) -> str:
     if op == "delete" and fields.get("generation", _JSON_NULL) == _JSON_NULL:
         checks["created_at"] = lambda _: "needs generation too, which is 0 for a first document"
     if op == "create":
+        if fields.get("idempotency_key", _JSON_NULL) == _JSON_NULL:
+            checks["predecessor"] = lambda _: "needs idempotency_key too"
         return _explain_invalid_object(part, checks, "content")
     return (
         _explain_invalid_object(part, checks, "op")
@@ -209,6 +211,12 @@ def _check_generation(value: bytes) -> str:
     return "" if value.isdigit() else f"is {_describe_value(value)}; it must be a whole number"
 
 
+def _check_predecessor(value: bytes) -> str:
+    if _POSITIVE_INTEGER_PATTERN.fullmatch(value):
+        return ""
+    return f"is {_describe_value(value)}; it must be the field predecessor of an earlier error"
+
+
 def _check_time(value: bytes) -> str:
     try:
         msgspec.json.decode(value, type=Timestamp)
@@ -261,6 +269,7 @@ _FIELD_CHECKS_BY_OPERATION: Final[Mapping[str, Mapping[str, _FieldCheck]]] = {
         **_CREATE_FIELD_CHECKS,
         "expires_at_ms": partial(_check_number, "milliseconds", EXPIRES_AT_MS_MAX),
         "reuse_expired_key": _check_boolean,
+        "predecessor": _check_predecessor,
         "subject_hashes": _check_strings,
         "subject_key_id": _check_string,
         "session": _check_string,

@@ -25,6 +25,7 @@ from docservice.http.wire.headers import (
     COMBINED_HEADER,
     CONSISTENCY_PARAMETERS,
     CREATED_AT_HEADER,
+    DELETE_NONCE,
     GENERATION_HEADER,
     HEADER_NAMES,
     HOME_HEADER,
@@ -33,6 +34,7 @@ from docservice.http.wire.headers import (
     IF_MODIFIED_SINCE,
     IF_NONE_MATCH,
     IF_UNMODIFIED_SINCE,
+    PREDECESSOR_HEADER,
     REQUEST_NONCE,
     SUBJECT_HEADER,
 )
@@ -50,6 +52,8 @@ _HEADER_ADVICE: Final = {
     "/objects, send the ETag in If-Match",
     CREATED_AT_HEADER: "it limits only a single delete on /documents; a bulk delete has the field "
     "'created_at'",
+    DELETE_NONCE: "it identifies only a delete on /documents, or the deletes of a bulk request",
+    PREDECESSOR_HEADER: "it applies only to a PUT; a bulk create has the field 'predecessor'",
     COMBINED_HEADER: "it applies only to a bulk request",
     IDEMPOTENCY_KEY: "a take can't be repeated, and a bulk request has the 'idempotency_key' field "
     "in each operation",

@@ -29,7 +29,7 @@ from kvnode.errors import (
     RejectedByRegion,
     StoreError,
 )
-from kvnode.key_rules import ended_record_of
+from kvnode.key_rules import ended_record_of, predecessor_in
 from kvnode.model.endings import UNKNOWN_ENDING, Cause, Ending
 
 #: The Content-Type of error responses.
@@ -49,8 +49,21 @@ SECURE_CLUSTER_ERROR_CODES: Final = (
 _ADVICE_FOR_USED_KEY: Final = (
     ". A create never reuses a key. Use another key, or a put (PUT /objects/KEY, `put` in the "
     "clients, `stele put --reuse`), which sets an expired key again, and with "
-    "documents.reuse_deleted_keys also a deleted or taken key"
+    "reuse_deleted=True or documents.reuse_deleted_keys also a deleted or taken key"
 )
+_ADVICE_FOR_ENDED_KEY: Final = (
+    ". To reuse only this key, pass reuse_deleted=True to put, or send the header "
+    "Stele-Predecessor: {}"
+)
+
+
+class KeyHasEnded(RequestRefused):
+    """A PUT has found its key's document ended, and may not follow that document."""
+
+    def __init__(self, deleted: IdempotencyKeyDeleted) -> None:
+        self.predecessor = predecessor_in(deleted)
+        advice = _ADVICE_FOR_ENDED_KEY.format(self.predecessor) if self.predecessor else ""
+        super().__init__("object-conflict", f"{deleted}{advice}")
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +88,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str
     #: The generation to send, in the error ``generation-required``.
     generation: int | UnsetType = UNSET
+    #: If a write was rejected because its key's document has ended, the number that reuses the key.
+    predecessor: int | UnsetType = UNSET
     #: Present and true if the write must not be sent to another region, which could lose it.
     same_region: bool | UnsetType = UNSET
     #: Present and true if the cause is this node's own state, so another node should be tried.
@@ -135,6 +150,7 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
         required=getattr(store_error, "required", None),
         trace_id=trace_id,
         generation=getattr(store_error, "generation", UNSET),
+        predecessor=_predecessor_in(error) or UNSET,
         same_region=isinstance(error, RejectedByRegion) or UNSET,
         out_of_service=getattr(store_error, "out_of_service", False) or UNSET,
     )
@@ -146,6 +162,12 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
         cause=cast("EndingCause", ending.cause.name.lower()),
         ended_at=None if ending.cause is Cause.UNKNOWN else ended_at,
     )
+
+
+def _predecessor_in(error: Exception) -> int | None:
+    if isinstance(error, KeyHasEnded):
+        return error.predecessor
+    return predecessor_in(error) if isinstance(error, IdempotencyKeyDeleted) else None
 
 
 def _ending_in(error: Exception) -> Ending | None:

@@ -19,9 +19,10 @@ _ISOLATED = partial(tests.test_last_running_replica_does_not_report_its_outdated
 
 
 def _late_without_waits():
-    """A node also rejects a delete whose client has left, which would hide the missing check."""
+    """The checks of a late delete's wait and of its nonce would hide the missing safeguard."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ClientWait, "rejection", lambda _: None)
+        patch.setattr(deletes, "has_deleted_predecessor", lambda *_: False)
         _LATE()
 
 

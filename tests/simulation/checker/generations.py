@@ -15,9 +15,11 @@ I9   Two documents of a key are never live at once. So a live key is never overw
      generation has one winner.
 I17  No expired document is returned.
 I36  No key is blocked. A put is told that its key was deleted only if that happened before the
-     expiry, and if the cluster does not reuse deleted keys.
+     expiry, and if the cluster does not reuse deleted keys. A put that names its predecessor
+     is never told so of that document, and is told of another only if there can be one.
 I38  A put is told that its key has a value only if another request's document may have been live.
-I40  A request creates at most one document. With I34, no value is taken twice.
+I40  A request creates at most one document. With I34, no value is taken twice. All requests that
+     name one predecessor create at most one, with or without a nonce, and that follows it directly.
 I41  A delete removes no document that was sent after its response, or that fails its condition.
 I42  An acknowledged document that is discarded for a rival is listed as a conflict.
 
@@ -519,7 +521,9 @@ class _Key:
         if op.kind is Kind.READ and options.is_safe:
             is_found = isinstance(op.answer, FoundDocument)
             # A put ends the leases only if it may follow a delete.
-            ends_leases = earlier.may_delete or self.bounds.reuses_deleted_keys
+            ends_leases = (
+                earlier.may_delete or earlier.predecessor or self.bounds.reuses_deleted_keys
+            )
             is_strict = not is_found or (
                 ends_leases and earlier.has_outlasted_lease_of(op, self.bounds)
             )
@@ -613,6 +617,27 @@ def _creations(key):
         if documents and len(documents) > len(origins := documents[0].origins):
             what = f"{', '.join(map(str, documents))} are from one request: {origins[0]}"
             yield from key.violation("I40", what)
+    yield from _successors(key)
+
+
+def _successors(key):
+    """Check the documents of the puts that have named a predecessor."""
+    parts, successors = [*key.documents, *key.tombstones], {}
+    for document in key.documents.values():
+        named, *others = {op.predecessor for op in document.origins}
+        if not named or others:
+            continue
+        put = document.origins[0]
+        if not any(
+            (part.created_at_ms, part.generation) == (named, document.generation - 1)
+            for part in parts
+        ):
+            yield from key.violation("I40", f"{document} does not follow its predecessor: {put}")
+        first = successors.setdefault((named, document.create.content), document)
+        if first is not document and not key.exempt(
+            destroyed_copies=any(map(key.is_destroyed_since, first.origins))
+        ):
+            yield from key.violation("I40", f"{first} is back as {document}: {put}")
 
 
 def _overlaps(key):
@@ -672,7 +697,10 @@ def _rejections(key):
     for op in key.operations:
         if op.kind is not Kind.CREATE or not op.by_key:
             continue
-        if isinstance(op.answer, IdempotencyKeyDeleted) and not _is_held_by_delete(key, op):
+        if isinstance(op.answer, IdempotencyKeyDeleted) and op.predecessor:
+            if not _may_lack_predecessor(key, op):
+                yield from key.violation("I36", f"its predecessor is the latest document: {op}")
+        elif isinstance(op.answer, IdempotencyKeyDeleted) and not _is_held_by_delete(key, op):
             # A clock that is behind takes an expired document for live, and so deletes it.
             deletes = [delete for delete in key.deletes if delete.invoked_s <= op.answered_s]
             holds_key = not key.bounds.reuses_deleted_keys
@@ -683,6 +711,24 @@ def _rejections(key):
                 yield from key.violation("I36", f"the key is blocked: {op}")
         if isinstance(op.answer, IdempotencyKeyReused):
             yield from _lost_put(key, op)
+
+
+def _may_lack_predecessor(key, put):
+    """Whether a key may have had another record than the one that a put names, or none."""
+    stored = [(one.create, one.stored_s) for one in key.documents.values()]
+    stored += key.tombstones.items()
+    named = [part for part, _ in stored if part.created_at_ms == put.predecessor]
+    generation = min((part.generation for part in named), default=0)
+    return (
+        any(
+            at_s <= put.answered_s
+            and part.created_at_ms != put.predecessor
+            and (part.created_at_ms > put.predecessor or part.generation >= generation)
+            for part, at_s in stored
+        )
+        or any(at_s <= put.answered_s for at_s in key.purged_s.values())
+        or key.exempt(destroyed_copies=key.is_destroyed_since(key.operations[0]))
+    )
 
 
 def _follows_unread_erasure(key, put):

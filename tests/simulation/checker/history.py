@@ -61,6 +61,8 @@ class Operation(msgspec.Struct, eq=False):
     create_only: bool = False
     #: Whether it is a put that has chosen no level, and so needs every region to reuse its key.
     reuses_everywhere: bool = False
+    #: Unless 0, the creation time of the only document that a put may follow.
+    predecessor: int = 0
     #: The content that a conditional delete requires.
     if_match: str | None = None
     #: Whether it drops the content: a take, or an erasing delete.
@@ -226,6 +228,8 @@ class Operation(msgspec.Struct, eq=False):
             asked += " implied by an erasure" if self.is_implied else " erasing"
         if self.by_key:
             asked += " create-only" if self.create_only else " by key"
+        if self.predecessor:
+            asked += f" after {self.predecessor}"
         if self.if_match is not None:
             asked += f" if {self.if_match!r}"
         if self.nonce:

@@ -9,6 +9,7 @@ Rules
 4. Only ``KeyClients`` reuse keys. Other clients avoid those keys, and revisit their own documents.
 5. Most puts and takes have a nonce, and some of those arrive twice (``_send_and_maybe_resend``).
    With the feature "safe", those takes are repeatable, as the clients' are.
+6. With that feature, most puts that meet a deleted key are sent again with their predecessor.
 """
 
 import asyncio
@@ -22,7 +23,8 @@ import msgspec
 from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.operations.keys import object_quorums, redis_quorums
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
-from kvnode.errors import StoreError
+from kvnode.errors import IdempotencyKeyDeleted, StoreError
+from kvnode.key_rules import predecessor_in
 from kvnode.topology.ids import DocumentId, is_secret_id
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import SAFE, SimSession, id_of_key, quorum_of_three
@@ -338,6 +340,8 @@ _BEFORE_A_REPEAT = ((), ("take",), ("take",), ("take", "put"), ("put",), ("delet
 _KEY_TTLS_S = (1, 1, 2, 2, 4, None)
 #: How often a client sends a put that keeps failing.
 _PUT_ATTEMPTS = 2
+#: How often a put that meets a deleted key reuses it (rule 6).
+_REUSING_SHARE = 0.7
 #: Of this many keys, one is written with W=1, and one at the regional level ``quorum``.
 _KEYS_PER_WEAK_KEY = 7
 
@@ -470,13 +474,25 @@ class KeyClients(Trouble):
         options = {"ttl_s": ttl_s, "create_only": create_only, **how}
         for _ in range(chance.randint(1, _PUT_ATTEMPTS)):
             send = partial(cluster.put, key=key, content=content, quorums=quorums)
-            if await self._send(send, via, used, **options):
+            since = len(cluster.history)
+            is_stored = await self._send(send, via, used, **options)
+            if not is_stored and (predecessor := self._predecessor_for(content, since)):
+                options["predecessor"] = predecessor
+                is_stored = await self._send(send, via, used, **options)
+            if is_stored:
                 self._seen.setdefault(key, []).append(content)
                 if ttl_s is None:
                     self._spend(used)
                 return
             await _succeeds(cluster.get(via, key, quorums, **how))
             via = chance.choice(cluster.entrances)
+
+    def _predecessor_for(self, content, since):
+        """Return the number with which a put that has just failed reuses its key, if it does."""
+        first = next(op for op in self._cluster.history[since:] if op.content == content)
+        if "safe" in self._cluster.features and isinstance(first.answer, IdempotencyKeyDeleted):
+            return self._chance.random() < _REUSING_SHARE and predecessor_in(first.answer)
+        return None
 
     async def _send(self, send, via, used, **how):
         """Send a put or a take. Before a repeat, its key may be taken, deleted and set again."""

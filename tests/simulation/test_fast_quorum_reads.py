@@ -6,7 +6,6 @@ Simulated nodes have neither, so these tests take the same steps in front of the
 
 import asyncio
 from collections import Counter
-from functools import partial
 
 import pytest
 
@@ -113,7 +112,11 @@ def test_one_peer_confirms_a_safe_read_only_if_no_majority_avoids_both(copies, i
         records = {document_id: coordinator._look_up_locally(document_id)[1][1]}
 
         def confirm(options):
-            call = partial(coordinator.confirm_all, records, options, cluster.now_s() + 1)
+            def call():
+                return coordinator.confirm_all(
+                    records, options, coordinator.clock.monotonic_s() + 1
+                )
+
             return run_on(cluster.nodes["a1"], call)
 
         assert bool(await confirm(ReadOptions(1, sloppy=True, is_safe=True))) == is_confirmed

@@ -68,6 +68,7 @@ from docservice.sessions.session import Session
 from kvnode.access_log import Access
 from kvnode.errors import ShortOfMemory, StoreError
 from kvnode.model.attributes import subjects_in
+from kvnode.model.record import Create
 from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import run_concurrently
 from kvnode.security.tokens import Scope
@@ -89,8 +90,6 @@ _SCOPE_BY_OPERATION: Final[Mapping[type, Scope]] = {
 
 #: An operation's result: a struct, JSON that is already encoded, or an error.
 _OperationResult = BulkResult | bytes | Exception
-#: A placeholder for a result that is not known yet.
-_PENDING_RESULT: Final = b"pending"
 
 
 class BulkRequestState(msgspec.Struct):
@@ -167,7 +166,8 @@ class GroupExecutor:
         if isinstance(first, GetOperation):
             if not request.is_short_of_memory:
                 await request.wait_for_turn()
-            return await self._execute_gets(operations, sessions, request, accesses)
+            encode = self._replies.body_writer.encode_document
+            return await _Gets(operations, request, accesses, encode).run(sessions)
         request.used_slow_path = True
         generation, tag = parse_generation(request.headers), parse_delete_tag(request.headers)
         delete = partial(self._execute_delete, request, generation, tag)
@@ -204,74 +204,6 @@ class GroupExecutor:
         id_text = format_document_id(document_id) if operation.key else UNSET
         receipt = stored.receipt if type(stored) is EraseResult else UNSET
         return BulkResult(status=204, id=id_text, receipt=receipt)
-
-    async def _execute_gets(
-        self,
-        operations: Sequence[Any],
-        sessions: Sequence[Session],
-        request: BulkRequestState,
-        accesses: Sequence[Access],
-    ) -> Sequence[_OperationResult]:
-        documents, options = request.caller.document_service, request.quorums.read
-        encode = self._replies.body_writer.encode_document
-
-        def encode_found(at: int, document_id: DocumentId, found: FoundDocument) -> bytes:
-            if accesses:
-                accesses[at].subjects = subjects_in(found.stored_document.attributes)
-            result = b'{"status":200,"document":%b}' % encode(document_id, found.stored_document)
-            request.returned_document_bytes += len(result)
-            _raise_if_response_full(request)
-            return result
-
-        results: list[_OperationResult] = [_PENDING_RESULT] * len(operations)
-        unconfirmed: dict[int, PendingRead] = {}
-
-        async def finish(at: int, read: PendingRead, found: FoundDocument | None = None) -> None:
-            try:
-                found = found or await read.finish(by_id=not operations[at].key)
-                results[at] = encode_found(at, read.document_id, found)
-            except Exception as error:  # noqa: BLE001 (see rule 1)
-                results[at] = error
-
-        async def confirm_and_finish() -> None:
-            reads = [*unconfirmed.values()]
-            try:
-                # A lone read has a path that wastes no round trip if the peer differs.
-                found = await documents.confirm_all(reads) if len(reads) > 1 else [None]
-            except Exception as error:  # noqa: BLE001 (see rule 1)
-                for at in unconfirmed:
-                    results[at] = error
-            else:
-                await run_concurrently(map(finish, unconfirmed, reads, found, strict=True))
-
-        def read_locally_or_yield() -> Iterator[Coroutine[Any, Any, None]]:
-            """Serve each get from the local database, or else yield a coroutine that reads it.
-
-            The caller starts each coroutine before it advances this generator, so the gets start in
-            request order. The session therefore records the results in the same order whether or
-            not local reads, which need the native core, are available.
-            """
-            for at, (operation, session) in enumerate(zip(operations, sessions, strict=True)):
-                try:
-                    document_id = _target_document_id(operation, documents)
-                    _raise_if_response_full(request)
-                    begun = documents.begin_read(document_id, options, request.deadline_s, session)
-                    if isinstance(begun, FoundDocument):
-                        results[at] = encode_found(at, document_id, begun)
-                        continue
-                except Exception as error:  # noqa: BLE001 (see rule 1)
-                    results[at] = error
-                    continue
-                request.used_slow_path = True
-                if begun.local is None:
-                    yield finish(at, begun)
-                else:
-                    unconfirmed[at] = begun
-            if unconfirmed:
-                yield confirm_and_finish()
-
-        await run_concurrently(read_locally_or_yield())
-        return results
 
     async def _execute_creates(
         self,
@@ -355,6 +287,76 @@ class GroupExecutor:
         if access is not None:
             access.outcome = problem.code
         return encode_json(BulkResult(status=problem.status, problem=problem))
+
+
+class _Gets(msgspec.Struct):
+    """One group of gets."""
+
+    operations: Sequence[Any]
+    request: BulkRequestState
+    accesses: Sequence[Access]
+    encode: Callable[[DocumentId, Create], bytes]
+    #: The results so far, by position.
+    results: dict[int, _OperationResult] = {}
+
+    async def run(self, sessions: Sequence[Session]) -> list[_OperationResult]:
+        await run_concurrently(self._read_locally_or_yield(sessions))
+        return [self.results[at] for at in range(len(sessions))]
+
+    def _read_locally_or_yield(
+        self, sessions: Sequence[Session]
+    ) -> Iterator[Coroutine[Any, Any, None]]:
+        """Serve each get from the local database, or else yield a coroutine that reads it.
+
+        The caller starts each coroutine before it advances this generator, so the gets start in
+        request order. The session therefore records the results in the same order whether or not
+        local reads, which need the native core, are available.
+        """
+        request, unconfirmed = self.request, dict[int, PendingRead]()
+        documents, options = request.caller.document_service, request.quorums.read
+        for at, (operation, session) in enumerate(zip(self.operations, sessions, strict=True)):
+            try:
+                document_id = _target_document_id(operation, documents)
+                _raise_if_response_full(request)
+                begun = documents.begin_read(document_id, options, request.deadline_s, session)
+                if isinstance(begun, FoundDocument):
+                    self._note_found(at, document_id, begun)
+                    continue
+            except Exception as error:  # noqa: BLE001 (see rule 1)
+                self.results[at] = error
+                continue
+            request.used_slow_path = True
+            if begun.local is None:
+                yield self._finish(at, begun)
+            else:
+                unconfirmed[at] = begun
+        if unconfirmed:
+            yield self._confirm_and_finish(unconfirmed)
+
+    async def _confirm_and_finish(self, unconfirmed: Mapping[int, PendingRead]) -> None:
+        reads, documents = [*unconfirmed.values()], self.request.caller.document_service
+        try:
+            # A lone read has a path that wastes no round trip if the peer differs.
+            found = await documents.confirm_all(reads) if len(reads) > 1 else [None]
+        except Exception as error:  # noqa: BLE001 (see rule 1)
+            self.results |= dict.fromkeys(unconfirmed, error)
+        else:
+            await run_concurrently(map(self._finish, unconfirmed, reads, found, strict=True))
+
+    async def _finish(self, at: int, read: PendingRead, found: FoundDocument | None = None) -> None:
+        try:
+            found = found or await read.finish(by_id=not self.operations[at].key)
+            self._note_found(at, read.document_id, found)
+        except Exception as error:  # noqa: BLE001 (see rule 1)
+            self.results[at] = error
+
+    def _note_found(self, at: int, document_id: DocumentId, found: FoundDocument) -> None:
+        if self.accesses:
+            self.accesses[at].subjects = subjects_in(found.stored_document.attributes)
+        result = b'{"status":200,"document":%b}' % self.encode(document_id, found.stored_document)
+        self.request.returned_document_bytes += len(result)
+        _raise_if_response_full(self.request)
+        self.results[at] = result
 
 
 def _options_for_creates(first: CreateOperation, request: BulkRequestState) -> WriteOptions:

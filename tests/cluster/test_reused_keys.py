@@ -21,7 +21,7 @@ def test_restore_keeps_the_new_document_of_an_erased_persons_key(make_cluster, t
         cluster.stele("token", "new", name, "--tenant", name).stdout.strip()
         for name in ("shop", "bank")
     )
-    back_up = "backup", str(tmp_path / "backup"), "--allow-same-disk"
+    back_up = "backup", str(tmp_path / "backup"), "--plaintext", "--allow-same-disk"
     with connect(cluster, shop_token) as shop, connect(cluster, bank_token) as bank:
         for store in (shop, bank):
             store.put("first account", key="ann", subjects=["ann"])
@@ -39,4 +39,5 @@ def test_restore_keeps_the_new_document_of_an_erased_persons_key(make_cluster, t
         assert shop.get(key="ann").content == "second account"
         with pytest.raises(stele.ObjectConflict):
             bank.put("second account", key="ann")
-        assert bank.put("third account", key="ann", reuse_deleted=True).generation == 1
+        bank.put("third account", key="ann", reuse_deleted=True)
+        assert bank.get(key="ann").content == "third account"

@@ -240,6 +240,9 @@ class _OneRow(_Ignored):
 
     get_including_uncommitted = get_durable
 
+    def get_small(self, document_id, *_, **__):
+        return self.get_durable(document_id)
+
     def put(self, _, encoded, *__):
         self.row = encoded
 

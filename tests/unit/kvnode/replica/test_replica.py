@@ -647,3 +647,14 @@ def test_node_refuses_to_start_if_the_purge_bucket_length_was_changed():
     again = new_replica(memory_engine(loop, disk), loop, lifecycle=changed)
     with pytest.raises(CannotStart, match=r"purge_bucket_s is 1, but .* written with 3600"):
         again.load_from_disk()
+
+
+def test_delete_opens_a_large_record_only_once(monkeypatch):
+    life, opened = Life(), []
+    life.merge(ID, Record(Create(bytes(100_000), 1, 0, b"c" * 32, b"f" * 16)))
+    life.loop.run_all()
+    unseal = life.engine.unseal
+    monkeypatch.setattr(life.engine, "unseal", lambda *row: opened.append(row[0]) or unseal(*row))
+    assert life.replica.get_small_live(ID) is None
+    life.merge(ID, DELETED)
+    assert opened == [record_key(ID)]

@@ -22,6 +22,7 @@
 
     options.py   shared options, and the printing of results
     loading.py   imports a command, or only reads its description
+    privileges.py  the rights that a command keeps when root runs it
     parsing.py   rejects conflicting options, and passes options on to subcommands
     times.py     the options that take a time, and how a command shows their period
     access.py    connects the commands for documents to the HTTP API

@@ -14,6 +14,7 @@ from cluster.access_search.verdict import Members, Verdict, judge
 from cluster.admin import api
 from cluster.admin.discovery import PROBE_TIMEOUT_S
 from cluster.commands.options import Invocation, path
+from cluster.commands.privileges import Privilege, needs
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.spool import SpoolError
 from cluster.terminal import escape_control_characters, print_stderr
@@ -31,6 +32,7 @@ _LINES_PER_WRITE: Final = 100
 _HEADINGS: Final = ("time", "node", "who", "client", "tenant", "operation", "outcome", "document")
 
 
+@needs(Privilege.ROOT)
 def search(
     call: Invocation,
     files: Annotated[

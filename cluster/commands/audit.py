@@ -10,6 +10,7 @@ import typer
 
 from cluster.audit import search
 from cluster.commands.options import Invocation, path
+from cluster.commands.privileges import Privilege, needs
 from cluster.errors import UsageError
 from cluster.key_sources import find_node_keys
 from kvnode.config.encodings import UnreadableFileError, decode_text
@@ -27,6 +28,7 @@ _PADDED: Final = "Warning: the text starts or ends with white space, which had t
 _NOTHING_OPENED: Final = "no sealed value opens, so the key files may belong to another database"
 
 
+@needs(Privilege.ROOT)
 def audit(
     call: Invocation,
     directory: Annotated[

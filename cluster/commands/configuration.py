@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from cluster.admin.cluster import Cluster, ClusterDenied, ClusterUnreachable
 from cluster.admin.settings import fetch_settings
 from cluster.commands.options import Invocation, Reporter, parse_address
+from cluster.commands.privileges import Privilege, needs
 from cluster.commands.settings import parse_value
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
@@ -105,6 +106,7 @@ def fetch_settings_or_warn(cluster: Cluster) -> ClusterSettings:
         return cluster.file
 
 
+@needs(Privilege.ROOT)
 def configure_edge(
     call: Invocation,
     balancer: Annotated[

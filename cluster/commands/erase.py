@@ -16,6 +16,7 @@ from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.erase_backup import check_backup_target, erase_from_backup
 from cluster.commands.erase_selection import Selection
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
+from cluster.commands.privileges import Privilege, needs
 from cluster.commands.selection import MissingOkOption
 from cluster.commands.tables import Printable
 from cluster.erasure import advice, output
@@ -31,6 +32,7 @@ from kvnode.views.verdict import documents_for_backups
 _DEFAULT_TIMEOUT_S: Final = 600.0
 
 
+@needs(Privilege.ROOT)
 def erase(
     call: Invocation,
     ids: Annotated[

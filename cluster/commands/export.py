@@ -27,6 +27,7 @@ from cluster.commands.backup import (
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.export_selection import Selection
 from cluster.commands.options import Invocation, path
+from cluster.commands.privileges import Privilege, needs
 from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
 from cluster.commands.selection import decode_as_utf_8
 from cluster.commands.times import TIME_EXAMPLES, Period, past_time
@@ -67,6 +68,7 @@ class _ExportCounts(msgspec.Struct):
     tenants_lost: int = 0
 
 
+@needs(Privilege.ROOT)
 def export(
     call: Invocation,
     target: Annotated[

@@ -9,6 +9,7 @@ import msgspec
 import typer
 
 from cluster.commands.options import Invocation, Reporter, path
+from cluster.commands.privileges import Privilege, needs
 from cluster.errors import CommandError, UsageError
 from cluster.key_lists import is_credential_source, lock_key_list
 from kvnode.config.commands import quote_path
@@ -65,6 +66,7 @@ def add(call: Reporter, file: ListArgument) -> None:
     )
 
 
+@needs(Privilege.ROOT)
 def retire(
     call: Invocation,
     file: ListArgument,
@@ -113,6 +115,7 @@ def retire(
     )
 
 
+@needs(Privilege.ROOT)
 def adopt(
     call: Invocation,
     names: Annotated[

@@ -14,6 +14,7 @@ from cluster.commands.configuration import (
     fetch_settings_or_warn,
 )
 from cluster.commands.options import Invocation, Reporter
+from cluster.commands.privileges import Privilege, needs
 from cluster.errors import EXIT_DEGRADED
 from cluster.terminal import print_json, print_stderr
 from kvnode.config.clusterfile import read_cluster_file
@@ -46,6 +47,7 @@ scrape_configs:
 """
 
 
+@needs(Privilege.ROOT)
 def list_targets(call: Invocation, file: ClusterFileOption = None) -> None:
     """Print the nodes as Prometheus scrape targets (JSON for file_sd_configs)."""
     settings = read_cluster_file(file) if file else fetch_settings_or_warn(call.cluster)
@@ -72,6 +74,7 @@ def prometheus_targets(settings: ClusterSettings) -> list[dict[str, Any]]:
     ]
 
 
+@needs(Privilege.ROOT)
 def configure_prometheus(
     call: Invocation,
     file: ClusterFileOption = None,

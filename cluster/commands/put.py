@@ -15,6 +15,7 @@ from cluster.admin.cluster import Cluster
 from cluster.commands.access import DocumentInvocation, explain_client_errors
 from cluster.commands.documents import describe_acks, parse_acks
 from cluster.commands.options import EncodingOption, path
+from cluster.commands.privileges import Privilege, needs
 from cluster.commands.selection import decode_as_utf_8, decode_key_as_utf_8
 from cluster.errors import CommandError, UsageError
 from cluster.loading.documents import SIZE_LIMIT_SETTING, Document, RejectedInput
@@ -61,6 +62,7 @@ def content_limit_bytes(cluster: Cluster) -> int:
     return limit
 
 
+@needs(Privilege.ROOT)
 def put(
     call: DocumentInvocation,
     file: Annotated[

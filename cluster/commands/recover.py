@@ -7,6 +7,7 @@ import typer
 
 from cluster.admin.api import RequestRejected
 from cluster.commands.options import Invocation
+from cluster.commands.privileges import Privilege, needs
 from cluster.commands.recover_period import (
     REUSE_KEYS_COMMAND,
     recover_period,
@@ -29,6 +30,7 @@ from kvnode.views.formatting import format_list
 from kvnode.views.recovery import TIME_MS_MAX, RecoveriesRequest, RecoverySelection
 
 
+@needs(Privilege.SERVICE_CONTROL)
 def recover(
     call: Invocation,
     document: Annotated[

@@ -18,6 +18,7 @@ from cluster.commands.options import (
     OptionalNodesArgument,
     WaitOption,
 )
+from cluster.commands.privileges import Privilege, needs
 from cluster.commands.status import print_start_or_stop_result
 from cluster.directory import FIRST_NODE, ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
@@ -35,6 +36,7 @@ from kvnode.views.pasting import ADVICE_FOR_DATABASE_OF_POD, advice_to_take_back
 _FIRST_WAIT_S: Final = 5.0
 
 
+@needs(Privilege.SERVICE_CONTROL)
 def replace(
     call: Invocation,
     nodes: NodesArgument,

@@ -14,7 +14,7 @@ from cluster.errors import UsageError
 from cluster.install import changes, service
 from cluster.install.changes import Change
 from cluster.install.defaults import SERVICE_FILE
-from cluster.install.users import SERVICE_USER, acting_as, owner_of
+from cluster.install.users import SERVICE_USER, acting_as_owner_of
 from cluster.local.processes import check_ports_free
 from cluster.local.supervisor import read_node_file
 from kvnode.config.key_list import credential_source, key_list_path
@@ -33,7 +33,7 @@ class JoinedHost:
         self._new_key_lists: list[Path] = []
         #: A command that needs an operator's file says so when it finds this one.
         self.cluster = file
-        with nullcontext() if given else acting_as(owner_of(file.parent)):
+        with nullcontext() if given else acting_as_owner_of(file.parent):
             self._settings, self._bundle = read_node_file(given or file)
             self._unit = units.nodes_unit_text(str(program), file, given)
         self.earlier_unit = self._unit
@@ -73,14 +73,14 @@ class JoinedHost:
 
     def _replaces_installed_file(self, given: Path) -> bool:
         """A repeated command must not undo a renewal. Raises UsageError for another node's file."""
-        with acting_as(owner_of(DATA_DIRECTORY)):
+        with acting_as_owner_of(DATA_DIRECTORY):
             is_served = ClusterDirectory(DATA_DIRECTORY).has_cluster()
             databases = [
                 path.name for path in files_like(DATA_DIRECTORY, "*") if has_database(path)
             ]
         if is_served or not {*databases} <= {*self._names}:
             raise self._other_node_error(given)
-        with acting_as(owner_of(self.cluster.parent)):
+        with acting_as_owner_of(self.cluster.parent):
             # Root owns the file until the service's first start, which also creates the database.
             if not (databases and os.access(self.cluster, os.R_OK, effective_ids=True)):
                 return True

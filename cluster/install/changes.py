@@ -21,7 +21,7 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.install.users import (
     SERVICE_USER,
-    acting_as,
+    acting_as_owner_of,
     choose_uid,
     find_service_user,
     owner_of,
@@ -30,6 +30,7 @@ from cluster.install.users import (
 )
 from cluster.local.refused_backup import read_refused_backup_id, save_refused_backup_id
 from cluster.terminal import print_stderr
+from kvnode.config.ownership import acting_as
 from kvnode.runtime.paths import exists, files_like, is_dir
 from kvnode.storage.disk import replace_file, sync_directory
 
@@ -149,7 +150,7 @@ def _raise(error: OSError) -> None:
 def _require_no_follower(path: Path, var: ClusterDirectory, *, alone: bool) -> None:
     """A follower that had lost its access could not respond to the restore's own check."""
     storage = storage_at(path)
-    with acting_as(owner_of(path)):
+    with acting_as_owner_of(path):
         manifest = read_manifest(storage)
     if not (manifest and manifest.following):
         return
@@ -157,7 +158,7 @@ def _require_no_follower(path: Path, var: ClusterDirectory, *, alone: bool) -> N
         if read_refused_backup_id(var) == manifest.following.id and not alone:
             raise CommandError(describe_earlier_refusal(str(var.root), str(path)))
     try:
-        with acting_as(owner_of(path)):
+        with acting_as_owner_of(path):
             takeover.wait_for_silence(storage, takeover.knock(storage, manifest))
     except takeover.BackupInUse:
         with acting_as(service_user()):

@@ -17,7 +17,7 @@ from cluster.install import earlier
 from cluster.install.changes import find_program, read_text
 from cluster.install.defaults import PROGRAM_LINK, SERVICE_FILE, own_program
 from cluster.install.earlier import Served
-from cluster.install.users import SERVICE_USER, acting_as, owner_of, service_can_access
+from cluster.install.users import SERVICE_USER, acting_as_owner_of, service_can_access
 from cluster.local.foreground import PORT_DEFAULT
 from cluster.local.processes import check_ports_free
 from cluster.planner import plan_single_node
@@ -93,7 +93,7 @@ def check_adoption(printed_unit: str) -> list[str]:
 def read_own_settings(directory: Path) -> ClusterSettings | None:
     """Return the settings of the cluster in a data directory, if it has one."""
     var = ClusterDirectory(directory)
-    with acting_as(owner_of(directory)):
+    with acting_as_owner_of(directory):
         return read_cluster_file(var.cluster_file) if var.has_cluster() else None
 
 
@@ -132,7 +132,7 @@ def check_backup(
     if key_file:
         keys = read_keys(key_file)
     else:
-        with acting_as(owner_of(var.root)):
+        with acting_as_owner_of(var.root):
             keys = startup.read_own_keys(var)
     storage = storage_at(served.backup, keys)
     path = None if is_url(served.backup) else Path(served.backup)
@@ -143,7 +143,7 @@ def check_backup(
         )
     with (
         explain_write_errors(storage, "check the location of the backup, and its credentials"),
-        acting_as(owner_of(path)) if path else nullcontext(),
+        acting_as_owner_of(path) if path else nullcontext(),
     ):
         manifest = read_manifest(storage)
         if manifest is None:

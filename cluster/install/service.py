@@ -16,7 +16,8 @@ from cluster.errors import CommandError
 from cluster.install import changes
 from cluster.install.changes import Change, run
 from cluster.install.defaults import SERVICE_FILE
-from cluster.install.users import acting_as, groups_of, owner_of, service_user
+from cluster.install.users import acting_as_owner_of, service_user
+from kvnode.config.ownership import groups_of
 from kvnode.runtime.memory_files import create_memory_file
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
@@ -81,7 +82,7 @@ def run_as_service(program: Path, words: Sequence[str], keys: Mapping[str, Path]
 def served_node(directory: Path) -> NodeSettings:
     """Return the node of ``stele serve``, with the credentials for reaching it."""
     var = ClusterDirectory(directory)
-    with acting_as(owner_of(directory)):
+    with acting_as_owner_of(directory):
         own = var.node_names()
         return next(node for node in Cluster(var).file.node if node.id in own)
 

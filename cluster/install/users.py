@@ -2,12 +2,11 @@
 
 import os
 import pwd
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
-from kvnode.config.ownership import Owner
+from kvnode.config.ownership import Owner, acting_as
 
 SERVICE_USER: Final = "stele"
 #: Far from both ends of the system range, where useradd and adduser allocate ids.
@@ -45,13 +44,6 @@ def choose_uid(backup_owner: int | None) -> int | None:
     return None
 
 
-def groups_of(user: Owner) -> list[int]:
-    try:
-        return os.getgrouplist(pwd.getpwuid(user.uid).pw_name, user.gid)
-    except KeyError:
-        return []
-
-
 def owner_of(path: Path) -> Owner:
     """Return the owner of a path, or this user if it does not exist. Raises OSError."""
     try:
@@ -61,27 +53,11 @@ def owner_of(path: Path) -> Owner:
     return Owner(found.st_uid, found.st_gid)
 
 
-@contextmanager
-def acting_as(user: Owner) -> Iterator[None]:
-    """Make root access files as ``user`` does, with the groups to which a share may be open.
-
-    ``kvnode.config.ownership.acting_as`` affects only one thread, and so cannot set groups.
-    """
-    if user.uid == os.geteuid():
-        yield
-        return
-    gid, groups = os.getegid(), os.getgroups()
-    os.setgroups(groups_of(user))
-    os.setegid(user.gid)
-    os.seteuid(user.uid)
-    try:
-        yield
-    finally:
-        os.seteuid(0)
-        os.setegid(gid)
-        os.setgroups(groups)
-
-
 def service_can_access(path: Path, mode: int) -> bool:
-    with acting_as(find_service_user() or _NOBODY):
+    with acting_as(find_service_user() or _NOBODY, with_groups=True):
         return os.access(path, mode, effective_ids=True)
+
+
+def acting_as_owner_of(path: Path) -> AbstractContextManager[None]:
+    """Make root access files as the owner of a path does, whoever that is. Raises OSError."""
+    return acting_as(owner_of(path), with_groups=True)

@@ -69,20 +69,40 @@ def acting_as_owner(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def acting_as(owner: Owner) -> Iterator[None]:
-    """Check and create this thread's files as another user. Other threads stay root."""
+def acting_as(owner: Owner, *, with_groups: bool = False) -> Iterator[None]:
+    """Make root check and create this thread's files as another user. Other threads stay root.
+
+    Args:
+        with_groups: Also join the user's groups, to which a share may be open. Groups belong to
+            the whole process, so no other thread may act as another user meanwhile.
+    """
+    if os.geteuid() or not owner.uid:
+        yield
+        return
     import ctypes  # noqa: PLC0415 (slow to import, and only root needs it)
 
     libc = ctypes.CDLL(None)
-    if os.getgroups():
-        # They cannot be set for one thread, and root needs none.
-        os.setgroups([])
+    # An invalid id changes nothing, and returns the present one.
+    is_outermost = not libc.setfsuid(-1)
+    groups = groups_of(owner) if with_groups else []
+    if is_outermost and os.getgroups() != groups:
+        # Root needs no groups of its own.
+        os.setgroups(groups)
     gid, uid = libc.setfsgid(owner.gid), libc.setfsuid(owner.uid)
     try:
         yield
     finally:
         libc.setfsuid(uid)
         libc.setfsgid(gid)
+        if is_outermost and groups:
+            os.setgroups([])
+
+
+def groups_of(user: Owner) -> list[int]:
+    try:
+        return os.getgrouplist(pwd.getpwuid(user.uid).pw_name, user.gid)
+    except KeyError:
+        return []
 
 
 def _find_owner_of_path(path: Path) -> Owner | None:

@@ -73,7 +73,8 @@ def test_backup_of_a_live_host_is_handed_over_only_with_a_confirmation(tmp_path,
 
     monkeypatch.setattr(changes, "service_user", lambda: Owner(777, 777))
     monkeypatch.setattr(changes, "service_can_access", lambda *_: False)
-    monkeypatch.setattr(changes, "acting_as", lambda _: nullcontext())
+    for name in ("acting_as", "acting_as_owner_of"):
+        monkeypatch.setattr(changes, name, lambda _: nullcontext())
     monkeypatch.setattr(takeover, "knock_wait_s", lambda _: 0)
     (backup := tmp_path / "backup").mkdir()
     write_manifest(backup, Manifest(5, "cluster", 8, 1, "secret", following=FollowState("ab" * 16)))

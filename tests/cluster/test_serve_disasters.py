@@ -253,10 +253,7 @@ def test_only_a_rehearsal_runs_beside_a_live_host(host, monkeypatch, tmp_path):
     assert stored_files(tmp_path / "backup") == before
 
     again = *RESTORE, "--rehearse"
-    assert "was not tested" in host.stele("serve", *again, "--prepare-only", exit_code=2)
-    host.start(*again)
-    assert "was not tested" in host.errors
-    assert host.stop() == 0
+    assert "was not tested" in host.stele("serve", *again, exit_code=2)
     prepare(host, *NEW, "--as-is")
     # The refused directory counts as empty.
     assert "is prepared" in host.stele(*trial, "--rehearse", "--prepare-only")

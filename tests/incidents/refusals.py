@@ -127,7 +127,7 @@ def restore_beside_the_running_host(site):
     assert "use an empty directory and add --rehearse" in refusal
     command, _ = _restore_elsewhere(site, "rehearsal", "--rehearse")
     assert "rehearse in an empty directory" in site.sh(command, 2)
-    assert "or add --rehearse" in site.sh(command.removesuffix("--rehearse"), 2)
+    assert "Restore into an empty directory" in site.sh(command.removesuffix("--rehearse"), 2)
     site.stop("a1")
     own = f"stele serve {site.directory} --backup {site.backup} --prepare-only"
     assert "or omit --rehearse" in site.sh(f"{own} --rehearse", 2)

@@ -10,12 +10,13 @@ Rules
    rollback. If some may have been purged, or are in a damaged file, the database is set aside.
 4. A replaced host never catches up, because two hosts would then serve.
 5. An empty directory becomes a new cluster only if the target has no backup.
-6. ``--as-is`` overrides every refusal of a directory that has a complete database.
+6. ``--as-is`` overrides every refusal of a directory that has a complete database, except a
+   rehearsal's.
 7. A start that has met a live host restores nothing from that backup until an operator confirms it
    (``Wishes.alone``). A service's retries would take the backup during that host's next reboot.
 8. A host never catches up with a backup that it has left (``cluster.backup.writer.lineage``).
-9. An earlier rehearsal proves nothing about the backup. It may serve again, with a warning, but a
-   command that only reports the result of the rehearsal fails.
+9. An earlier rehearsal proves nothing about the backup, and has the people who were erased since.
+   So a rehearsal needs an empty directory.
 """
 
 from collections.abc import Mapping
@@ -64,8 +65,6 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True):
     as_is: bool = False
     rehearse: bool = False
     salvage: bool = False
-    #: Whether the command exits instead of serving.
-    prepare_only: bool = False
     #: Whether an operator states that no other host uses the backup (rule 7).
     alone: bool = False
 
@@ -131,8 +130,7 @@ def decide(
     if directory is None or directory.has_unfinished_restore:
         decision = _decide_without_data(directory, backup, wishes)
     elif wishes.rehearse:
-        action = Action.REFUSE if wishes.prepare_only else Action.SERVE
-        decision = Decision(action, Reason.EARLIER_REHEARSAL)
+        decision = Decision(Action.REFUSE, Reason.EARLIER_REHEARSAL)
     elif wishes.as_is:
         decision = Decision(Action.SERVE)
     else:

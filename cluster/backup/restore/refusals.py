@@ -22,12 +22,16 @@ def build_refusal(
     if reason is Reason.IN_USE:
         return CommandError(describe_earlier_refusal(str(host), target) + describe_override(host))
     if reason is Reason.EARLIER_REHEARSAL:
-        message = f"{_describe_earlier_rehearsal(host, target)}."
+        message = (
+            f"{host} has an earlier rehearsal, so nothing was restored, and {target} was not "
+            "tested. Delete that copy, which no erasure reaches, and rehearse in an empty "
+            "directory."
+        )
     elif reason is Reason.IS_REHEARSAL:
         message = (
             f"{host} is a rehearsal, so it must not write to a backup. Restore into an empty "
-            "directory, or add --rehearse to serve it again. To keep it with a new location for "
-            "--backup, add --as-is to every start."
+            "directory. To keep this copy with a new location for --backup, add --as-is to every "
+            "start."
         )
     elif reason is Reason.IS_NO_REHEARSAL:
         message = f"{host} has a cluster. Rehearse in an empty directory, or omit --rehearse."
@@ -74,8 +78,6 @@ def describe_doubt(
     host: Host, target: str, reason: Reason, directory: Directory, problem: str
 ) -> str:
     """Return the warning for a directory that starts, without its period, or ""."""
-    if reason is Reason.EARLIER_REHEARSAL:
-        return _describe_earlier_rehearsal(host, target)
     if reason is Reason.LEFT:
         return (
             f"{host} has left {target} for another backup, so it keeps its documents, but serves "
@@ -89,10 +91,3 @@ def describe_doubt(
     if reason is Reason.NO_MANIFEST and (directory.followed_id or directory.has_lost_database):
         return f"{host} serves no client until its backup can be read: {problem}"
     return ""
-
-
-def _describe_earlier_rehearsal(host: Host, target: str) -> str:
-    return (
-        f"{host} has an earlier rehearsal, so nothing was restored, and {target} was not tested. "
-        "To test it, rehearse in an empty directory"
-    )

@@ -71,7 +71,7 @@ def expected_action(directory, backup, wishes, refused_id):
     """Apply the options and an earlier refusal to the table."""
     action, has_data = EXPECTED[directory, backup], directory not in ("empty", "partial")
     if wishes.rehearse and directory != "empty":
-        return Action.SERVE if directory == "trial" and not wishes.prepare_only else Action.REFUSE
+        return Action.REFUSE
     if wishes.rehearse and action is Action.CREATE:
         return Action.REFUSE
     if wishes.as_is and has_data:
@@ -149,4 +149,4 @@ def test_rehearsal_never_becomes_the_real_host_by_accident():
     directory = DIRECTORIES["trial"]
     assert decide(directory, CURRENT, Wishes()) == (Action.REFUSE, Reason.IS_REHEARSAL)
     again = decide(directory, CURRENT, Wishes(rehearse=True))
-    assert again == (Action.SERVE, Reason.EARLIER_REHEARSAL)
+    assert again == (Action.REFUSE, Reason.EARLIER_REHEARSAL)

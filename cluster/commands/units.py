@@ -29,8 +29,7 @@ from kvnode.config.ports import PORT_MAX
 from kvnode.runtime.paths import files_like, is_mount
 
 _TEMPLATES: Final = Path(members.__file__).parent
-#: The program path in the template of the nodes' unit.
-_EXECUTABLE_PATH_IN_UNIT_TEMPLATE: Final = "/opt/stele/bin/stele"
+_IGNORE_SIGNALS: Final = "/usr/bin/env --ignore-signal=HUP,USR1"
 _FOLLOWER_OPERATOR_FILE: Final = Path("/etc/stele/backup.stele")
 #: The units have their own of these, which systemd removes when they stop.
 _PRIVATE_DIRECTORIES: Final = ("/tmp", "/var/tmp", "/dev")  # noqa: S108 (they are rejected)
@@ -139,6 +138,9 @@ def nodes_unit_text(program: str, file: Path, source: Path | None = None) -> str
             f"{DEFAULT_NODE_FILE}. The service takes ownership of the file's directory, so that "
             "directory must not be shared."
         )
+    if " " in str(file):
+        # systemd lists such a path like two, so nobody could audit what root hands over.
+        raise UsageError(f"{file} has a space. Choose another path, such as {DEFAULT_NODE_FILE}.")
     disks = [*filter(is_mount, (DATA_DIRECTORY, *_listable_entries(DATA_DIRECTORY)))]
     return systemd_unit_text(program, file, disks, _credential_sources(source or file))
 
@@ -172,23 +174,33 @@ def systemd_unit_text(
     The service starts only if each path in ``mounted`` is a mount point. It gets each file in
     ``credentials`` as a credential of the same name.
     """
-    names = {
-        _EXECUTABLE_PATH_IN_UNIT_TEMPLATE: program,
-        str(DEFAULT_NODE_FILE): str(file),
-        str(DEFAULT_NODE_FILE.parent): str(file.parent),
+    text = _read_template("stele.service")
+    run = [program, "run", str(file), "--directory", str(DATA_DIRECTORY)]
+    lines = {
+        "ExecStartPre": f"+chown -h stele: {_quote_command([str(file.parent), str(file)])}",
+        "ExecStart": f"{_IGNORE_SIGNALS} {_quote_command(run)}",
+        "ReadWritePaths": _quote(str(file.parent)),
     }
-    text = re.sub(
-        "|".join(names),
-        lambda name: names[name[0]],
-        _read_template("stele.service"),
+    text = re.sub(f"(?m)^({'|'.join(lines)})=.*", lambda old: f"{old[1]}={lines[old[1]]}", text)
+    checks = "".join(
+        f"ExecStartPre=+mountpoint {_quote_command([str(disk)])}\n" for disk in mounted
     )
-    checks = "".join(f"ExecStartPre=+mountpoint {disk}\n" for disk in mounted)
     if checks:
         checks = f"# Without its data disk, a node would be rebuilt on the system disk.\n{checks}"
-    loads = "".join(f"LoadCredential={source.name}:{source}\n" for source in credentials)
+    loads = "".join(f"LoadCredential={_credential(source)}\n" for source in credentials)
     if loads:
         loads = f"# The node keys. systemd reads them only when the service starts.\n{loads}"
     return re.sub("(?m)^ExecStartPre=.*\n", lambda line: line[0] + checks + loads, text)
+
+
+def _credential(source: Path) -> str:
+    """Return the value of ``LoadCredential``, which has no quoting. Raises UsageError."""
+    if not re.fullmatch(r"[\w.@+-]+", source.name, re.ASCII):
+        raise UsageError(
+            f"systemd cannot pass the credential {source.name!r}. In storage.node_keys, choose a "
+            "name of letters, digits, dots and dashes."
+        )
+    return f"{source.name}:{source}"
 
 
 def serve_unit_text(

@@ -54,9 +54,12 @@ def _parse_service(settings: dict[str, str]) -> Served | Joined:
     command = settings.get("ExecStart", "")
     if settings.get("User") != SERVICE_USER:
         raise ValueError(f"its user is not {SERVICE_USER}")
-    if found := re.search(r"/stele run (\S+) --directory /var/lib/stele'?$", command):
-        return Joined(Path(found[1]))
     words = split_unit_command(command)
+    if words[:2] == ["/bin/sh", "-c"]:
+        words = split_unit_command(words[-1])
+    match words:
+        case [*_, "run", file, "--directory", "/var/lib/stele"]:
+            return Joined(Path(file))
     if "serve" not in words[:-1]:
         raise ValueError("it runs no node")
     return _parse_serve(*words[words.index("serve") + 1 :])

@@ -13,6 +13,7 @@ from cluster.commands.units import (
     systemd_unit_text,
     timer_units,
 )
+from cluster.errors import UsageError
 from tests.support.clusters import typed
 from tests.support.project import ROOT
 
@@ -43,6 +44,20 @@ def test_service_logs_no_token_and_pins_no_share(tmp_path):
     assert values(unit, "LimitCORE") == [["0"]]
 
 
+def test_unit_of_a_node_file_quotes_its_paths():
+    """Regression: root gave /srv/my to the service."""
+    file, escaped = Path("/srv/my app/100%n/stele/node.stele"), "/srv/my app/100%%n/stele"
+    unit = systemd_unit_text("/opt/a b/stele", file, [Path("/var/lib/stele/a $b")])
+    assert values(unit, "ExecStartPre") == [
+        ["+chown", "-h", "stele:", escaped, f"{escaped}/node.stele"],
+        ["+mountpoint", "/var/lib/stele/a $$b"],
+    ]
+    assert values(unit, "ExecStart")[0][2:5] == ["/opt/a b/stele", "run", f"{escaped}/node.stele"]
+    assert values(unit, "ReadWritePaths") == [[escaped]]
+    with pytest.raises(UsageError, match="cannot pass the credential"):
+        systemd_unit_text("stele", credentials=[Path("/etc/credstore/a:%n")])
+
+
 def test_service_gets_s3_credentials_and_requires_its_data_disk(monkeypatch):
     monkeypatch.setattr(
         "cluster.commands.units.is_mount", lambda path: str(path) in ("/", "/var/lib")
@@ -59,6 +74,7 @@ def test_service_gets_s3_credentials_and_requires_its_data_disk(monkeypatch):
     ("options", "message"),
     [
         ("--serve /srv/data --ca-key /etc/stele/ca.key", "works only with --backup"),
+        ("'/srv/my app/stele/node.stele'", "has a space"),
         ("--public", "works only with --serve"),
         ("/etc/stele/node.stele --serve /srv/data", "needs no node file"),
         ("--serve /srv/data --backup /srv/data/backup", "lost together"),
@@ -75,7 +91,7 @@ def test_rejects_a_unit_that_could_not_work(tmp_path, options, message):
 
 @pytest.mark.needs("systemd-analyze")
 def test_systemd_accepts_all_units(tmp_path):
-    units = [systemd_unit_text(sys.executable)]
+    units = [systemd_unit_text(sys.executable, Path('/srv/100%n "$b"/stele/node.stele'))]
     for directory, target in (("/var/lib/stele", "s3://b/p"), ("/srv/a b", '/mnt/100% "$b"')):
         units.append(serve_unit_text(sys.executable, Path(directory), target))
         units.append(follower_unit_text(sys.executable, target))

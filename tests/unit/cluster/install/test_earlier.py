@@ -42,8 +42,15 @@ def test_the_key_of_a_finished_restore_is_dropped():
     assert earlier.parse_unit(unit_of(served, "--ca-key=/etc/stele/ca.key")) == served
 
 
-def test_recognises_the_unit_of_a_node_file():
-    file = Path("/srv/stele/a2.stele")
+def test_recognises_the_shell_command_of_the_last_release():
+    command = f"{PROGRAM} run /srv/stele/a2.stele --directory /var/lib/stele"
+    unit = f"User=stele\nExecStart=/bin/sh -c 'trap \"\" HUP USR1; exec {command}'"
+    assert earlier.parse_unit(unit) == Joined(Path("/srv/stele/a2.stele"))
+
+
+@given(NAMES)
+def test_recognises_the_unit_of_a_node_file(name):
+    file = Path("/srv", name, "stele/a2.stele")
     assert earlier.parse_unit(units.systemd_unit_text(PROGRAM, file)) == Joined(file)
 
 

@@ -21,8 +21,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from cluster.deployment.paths import SERVICE_FILE
 from cluster.errors import CommandError
-from cluster.install.defaults import SERVICE_FILE
 from kvnode.config.tomlfile import read_text
 from kvnode.errors import ConfigError
 from kvnode.runtime.paths import is_dir

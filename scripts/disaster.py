@@ -18,7 +18,7 @@ from typing import Annotated, Final
 import typer
 from msgspec.structs import replace
 
-from cluster.backup.keys.key_file import add_key
+from cluster.keys.key_file import add_key
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
 from scripts.stage.load import check_ledger, idle_load

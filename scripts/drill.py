@@ -22,10 +22,10 @@ import typer
 
 from cluster.backup.format.manifest import require_keys
 from cluster.backup.format.reading import Backup, open_backup
-from cluster.backup.keys.key_file import NO_KEYS, read_keys
 from cluster.backup.restore.exporting import live_documents
 from cluster.backup.restore.startup import check_key
 from cluster.errors import CommandError, UsageError
+from cluster.keys.key_file import NO_KEYS, read_keys
 from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_time
 from scripts.command import run

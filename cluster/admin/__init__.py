@@ -1,6 +1,5 @@
 """The client for the admin API of nodes, on this machine or on others.
 
-operator_file.py  checks the operator's certificate
 api.py            sends one request to one node, with or without TLS
 discovery.py      finds the current nodes, starting from those in the operator's file
 cluster.py        a command's live view of the cluster; sends to one, any or all nodes

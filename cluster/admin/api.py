@@ -24,19 +24,17 @@ import ssl
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from email.utils import mktime_tz, parsedate_tz
-from pathlib import Path
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 import msgspec
 
-from cluster.admin.operator_file import OperatorFile
-from cluster.errors import CommandError, UsageError
-from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.nodefile import read_trust_bundle
+from cluster.deployment.access import TLS_CONTEXTS_ATTRIBUTE, TLSContexts
+from cluster.deployment.operator_file import OperatorFile
+from cluster.errors import CommandError
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import peer_subject
 from kvnode.topology.ids import CLUSTER_ID_HEADER
-from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
+from kvnode.topology.settings import NodeSettings, host_and_port
 from kvnode.views import routes
 from kvnode.views.findings import make_finding
 from kvnode.views.releases import OLDEST_PEER_RELEASE, Release
@@ -56,60 +54,8 @@ _DISCONNECT_ERRORS: Final = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFEr
 _ROUTES_WITH_RELEASE: Final = (routes.VERSION, routes.CLUSTER, routes.STATUS)
 
 
-#: The attribute of a node's settings that holds its ``_TLSContexts``. It is never serialised.
-_TLS_CONTEXTS_ATTRIBUTE: Final = "keys"
-
-
-class _TLSContexts(NamedTuple):
-    """The TLS contexts with which an operator connects to a node."""
-
-    #: The context for the operations port, which serves the admin API.
-    admin_api_context: ssl.SSLContext
-    #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
-    http_api_context: ssl.SSLContext
-    #: The source of the credentials, unless the command has issued them to itself.
-    operator_file: OperatorFile | None = None
-
-
 class NodeCertificateMismatch(OSError):
     """The server's certificate names a different node than the one expected at that address."""
-
-
-def open_cluster_file(
-    file: Path, operator_file: Path | None = None, *, allow_expired: bool = False
-) -> ClusterSettings:
-    """Read a cluster file, and attach the credentials for reaching its nodes.
-
-    Args:
-        operator_file: The file with the credentials of a secure cluster, if ``file`` has none.
-        allow_expired: Whether expired node certificates are accepted.
-    """
-    settings = read_cluster_file(file)
-    source = operator_file if operator_file and settings.secure else file
-    bundle = read_trust_bundle(source)
-    if bundle is not None:
-        if bundle.credentials[0].kind != "operator":
-            names = ", ".join(credentials.name for credentials in bundle.credentials)
-            raise UsageError(
-                f"{file} is the node file of {names}, and grants no operator access. Use the "
-                "cluster's operator.stele."
-            )
-        operations = client_context(
-            bundle.authority, bundle.credentials[0], allow_expired=allow_expired
-        )
-        clients = operations
-        if settings.tls.certificate:
-            clients = ssl.create_default_context()
-            clients.load_verify_locations(cadata=bundle.authority)
-        own = OperatorFile(source, bundle.authority, bundle.credentials[0])
-        for node in settings.node:
-            node.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = _TLSContexts(operations, clients, own)
-    elif settings.secure:
-        raise UsageError(
-            f"{file} has no credentials, but the cluster is secure. Use the cluster's "
-            "operator.stele file. For a local cluster, `stele up` creates the credentials."
-        )
-    return settings
 
 
 def copy_node_settings(node: NodeSettings, **changes: object) -> NodeSettings:
@@ -127,24 +73,24 @@ def with_credentials_of(source: NodeSettings, node: NodeSettings) -> NodeSetting
 def with_tls_context(node: NodeSettings, context: ssl.SSLContext) -> NodeSettings:
     """Copy a node's settings, with other credentials for reaching it."""
     other = copy_node_settings(node)
-    other.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = _TLSContexts(context, context)
+    other.__dict__[TLS_CONTEXTS_ATTRIBUTE] = TLSContexts(context, context)
     return other
 
 
 def uses_tls(node: NodeSettings) -> bool:
     """Return whether a node is reached over TLS."""
-    return _TLS_CONTEXTS_ATTRIBUTE in node.__dict__
+    return TLS_CONTEXTS_ATTRIBUTE in node.__dict__
 
 
 def client_tls_context(node: NodeSettings) -> ssl.SSLContext | None:
     """Return the TLS context for a node's HTTP API, or None if the cluster has no TLS."""
-    contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
+    contexts = cast("TLSContexts | None", node.__dict__.get(TLS_CONTEXTS_ATTRIBUTE))
     return None if contexts is None else contexts.http_api_context
 
 
 def operator_file_of(node: NodeSettings) -> OperatorFile | None:
     """Return the file whose credentials are used to reach a node, if there is one."""
-    contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
+    contexts = cast("TLSContexts | None", node.__dict__.get(TLS_CONTEXTS_ATTRIBUTE))
     return None if contexts is None else contexts.operator_file
 
 
@@ -155,7 +101,7 @@ def base_url(node: NodeSettings, port: int) -> str:
 
 def connect(node: NodeSettings, port: int, timeout_s: float) -> http.client.HTTPConnection:
     """Return a connection to one of a node's ports, with TLS in a secure cluster."""
-    contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
+    contexts = cast("TLSContexts | None", node.__dict__.get(TLS_CONTEXTS_ATTRIBUTE))
     if contexts is None:
         return http.client.HTTPConnection(node.host, port, timeout=timeout_s)
     if port == node.http_port and contexts.http_api_context is not contexts.admin_api_context:

@@ -7,7 +7,6 @@ all layers and their files. FORMAT.md describes them for programs that read a ba
 Each entry imports only from those above it.
 
     steps.py      long work that can be paused
-    keys/         the key file, the recovery key and encryption
     storage/      where the files are: a directory, a tar stream or S3
     locations.py  chooses the storage for a path or URL
     same_disk.py  keeps a backup off the file system of the data

@@ -1,11 +1,13 @@
 """Chooses the storage backend for a backup's location: a path or ``s3://BUCKET/PREFIX``."""
 
+import os
 import re
 from pathlib import Path
 from typing import Final
 
-from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.storage.backends import BackupError, DirectoryStorage, Storage
+from cluster.errors import UsageError
+from cluster.keys.key_file import NO_KEYS, BackupKeys
 
 #: Where a backup is: a storage backend, a directory, or a string with a path or an S3 URL.
 Location = Storage | Path | str
@@ -59,3 +61,21 @@ def storage_at(location: Location, keys: BackupKeys = NO_KEYS) -> Storage:
             "install '.[s3]'` in a checkout of Stele, or `pip install 'WHEEL[s3]'`."
         ) from error
     return S3(bucket, prefix, keys)
+
+
+def parse_target(target: str, directory: Path) -> str:
+    """Return a URL or an absolute path, without accessing it. Raises CommandError."""
+    if is_url(target):
+        parse_s3_url(target)
+        return target
+    if target in ("", "-"):
+        raise UsageError(f"--backup cannot be {target!r}. Pass a directory or s3://BUCKET/PREFIX.")
+    # Resolving links would hang if a share is down.
+    own, other = (Path(os.path.abspath(path)) for path in (directory, target))  # noqa: PTH100
+    if other.is_relative_to(own) or own.is_relative_to(other):
+        raise UsageError(
+            f"the backup {target} and {directory} overlap, so they would be lost together. Pass a "
+            "directory on another disk to --backup, or s3://BUCKET/PREFIX."
+        )
+    reject_remote_looking(target)
+    return str(Path(target).absolute())

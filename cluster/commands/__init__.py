@@ -33,9 +33,6 @@
     backup_damage.py          `stele backup --heal`, and what a command shows about damage
     damage_reports.py         the cluster's list of damaged backups
     backup_interval.py        the option --interval of a follower
-    serve_backup.py           the option --backup of `stele serve`
-    serve_host.py             the directory, keys and node that its start works on
-    serve_peers.py            its start from the backup of several nodes
     seen_notes.py             the notes that `stele doctor` prints only once
     tables.py    tables, events and findings for the terminal
 

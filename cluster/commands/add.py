@@ -8,14 +8,14 @@ import typer
 
 from cluster.admin import jobs
 from cluster.admin.copies import advise_more_copies, raise_replication_factor
-from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.commands.hosts import NodesPerHostOption, print_deploy_steps
 from cluster.commands.options import Invocation, WaitOption
+from cluster.deployment.operator_file import CA_KEY_FILE
 from cluster.directory import FIRST_NODE
 from cluster.errors import UsageError, translate_keyboard_interrupt
 from cluster.hosts import growth, members
-from cluster.hosts.plan import HostSpec, parse_host_spec
 from cluster.local.preparation import is_running
+from cluster.secure.plan import HostSpec, parse_host_spec
 
 _REPEAT_WITH_WAIT: Final = "once the hosts run, repeat this command without --no-wait"
 

@@ -12,7 +12,7 @@ from cluster.audit import search
 from cluster.commands.options import Invocation, path
 from cluster.commands.privileges import Privilege, needs
 from cluster.errors import UsageError
-from cluster.key_sources import find_node_keys
+from cluster.secure.key_sources import find_node_keys
 from kvnode.config.encodings import UnreadableFileError, decode_text
 from kvnode.runtime.paths import is_dir
 from kvnode.views.formatting import format_count, format_list

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from cluster.backup.format.manifest import Manifest
-from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.locations import storage_at
 from cluster.backup.nodes.records import record_backup
 from cluster.backup.same_disk import describe_shared_disk
@@ -34,6 +33,7 @@ from cluster.commands.backup_warnings import (
 )
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError
+from cluster.keys.key_file import BackupKeys
 from cluster.local.writer_id import read_writer_id
 from cluster.terminal import print_json, print_stderr
 from kvnode.errors import ConfigError

@@ -9,7 +9,6 @@ import typer
 
 from cluster.admin.tenants import check_tenant_names, describe_matches_in, find_tenants_of_subjects
 from cluster.backup.format.scope import ErasedItem
-from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.writer.forgetting import BackupErasure
 from cluster.commands.backup import location
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
@@ -24,6 +23,7 @@ from cluster.erasure.driver import INTERRUPTED, Erasure
 from cluster.erasure.lists import ListFormat
 from cluster.erasure.receipt import Receipt
 from cluster.errors import EXIT_DEGRADED, CommandError, Interrupted
+from cluster.keys.key_file import NO_KEYS, BackupKeys
 from cluster.terminal import print_stderr, step_progress_bar
 from kvnode.views.erasure import DocumentToErase
 from kvnode.views.erasure_targets import TenantTarget

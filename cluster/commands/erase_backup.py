@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from cluster.admin.cluster import Cluster
 from cluster.backup.format.manifest import read_manifest
 from cluster.backup.format.scope import ErasedItem
-from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.locations import is_url, storage_at
 from cluster.backup.writer.forgetting import BackupErasure
 from cluster.backup.writer.running import run_backup_after_erasure
@@ -23,6 +22,7 @@ from cluster.commands.backup_keys import (
 )
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError, UsageError, explain_write_errors
+from cluster.keys.key_file import BackupKeys
 from cluster.terminal import print_stderr
 from kvnode.runtime.paths import is_file
 from kvnode.views import routes

@@ -14,16 +14,12 @@ from cluster.backup.format.integrity import check_backup_intact
 from cluster.backup.format.manifest import require_keys
 from cluster.backup.format.origin import Origin
 from cluster.backup.format.reading import TEMP_FILE_WRITE_ERROR_ADVICE, Backup, open_backup
-from cluster.backup.keys.key_file import generate_key, parse_keys
 from cluster.backup.nodes.client import BackupClient
+from cluster.backup.restore.completeness import describe_completeness, warn_if_incomplete
 from cluster.backup.restore.exporting import ExportFormat, live_documents, loses_key, open_export
 from cluster.backup.storage.backends import DirectoryStorage
 from cluster.backup.writer.running import now_ms, run_backup
-from cluster.commands.backup import (
-    describe_completeness,
-    location,
-    warn_if_incomplete,
-)
+from cluster.commands.backup import location
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.export_selection import Selection
 from cluster.commands.options import Invocation, path
@@ -32,6 +28,7 @@ from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
 from cluster.commands.selection import decode_as_utf_8
 from cluster.commands.times import TIME_EXAMPLES, Period, past_time
 from cluster.errors import EXIT_DEGRADED, UsageError, explain_write_errors
+from cluster.keys.key_file import generate_key, parse_keys
 from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT
 from cluster.terminal import create_console, print_stderr
 from cluster.times import Time

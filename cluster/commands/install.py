@@ -12,18 +12,12 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.commands.backup_interval import IntervalOption
-from cluster.commands.install_first import FirstHost, Once
-from cluster.commands.install_joined import JoinedHost
+from cluster.backup.locations import parse_target
+from cluster.commands.backup_interval import IntervalOption, check_interval
 from cluster.commands.options import AllowSameDiskOption, Reporter
-from cluster.commands.serve_backup import parse_target
-from cluster.commands.service import DATA_DIRECTORY, DEFAULT_NODE_FILE
-from cluster.directory import ClusterDirectory
-from cluster.errors import UsageError, explain_write_errors, translate_keyboard_interrupt
-from cluster.hosts.plan import parse_certificate_names
-from cluster.install import changes, checks, earlier
-from cluster.install.changes import Change
-from cluster.install.defaults import (
+from cluster.deployment.paths import (
+    DATA_DIRECTORY,
+    DEFAULT_NODE_FILE,
     DEFAULTS_FILE,
     PROGRAM_LINK,
     SERVICE_FILE,
@@ -31,8 +25,15 @@ from cluster.install.defaults import (
     format_variables,
     own_program,
 )
+from cluster.directory import ClusterDirectory
+from cluster.errors import UsageError, explain_write_errors, translate_keyboard_interrupt
+from cluster.install import changes, checks, earlier
+from cluster.install.changes import Change
 from cluster.install.earlier import Joined, Served
+from cluster.install.first import FirstHost, Once
+from cluster.install.joined import JoinedHost
 from cluster.local.foreground import PORT_DEFAULT
+from cluster.secure.plan import parse_certificate_names
 from kvnode.config.ports import PORT_MAX
 from kvnode.runtime.paths import exists
 
@@ -119,6 +120,7 @@ def install(
     interrupted installation, and adopts a unit from `stele unit`.
     """
     checks.check_host()
+    check_interval(interval_s)
     # Suggested commands must not address ./var.
     call.var = ClusterDirectory(DATA_DIRECTORY)
     # The service must be able to read what root creates. Secrets get their own modes.

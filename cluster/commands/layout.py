@@ -24,7 +24,7 @@ from cluster.commands.tables import AutoFitTable, format_min_max_range, node_tab
 from cluster.commands.wiped import fetch_former_disks
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.hosts import members as changes
-from cluster.hosts.plan import HostSpec
+from cluster.secure.plan import HostSpec
 from cluster.terminal import print_json, print_stderr, watch
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NODE_WEIGHT_MAX, NodeSettings

@@ -11,7 +11,7 @@ import typer
 from cluster.commands.options import Invocation, Reporter, path
 from cluster.commands.privileges import Privilege, needs
 from cluster.errors import CommandError, UsageError
-from cluster.key_lists import is_credential_source, lock_key_list
+from cluster.secure.key_lists import is_credential_source, lock_key_list
 from kvnode.config.commands import quote_path
 from kvnode.config.key_list import CREDENTIALS_DIRECTORY
 from kvnode.views import routes

@@ -8,20 +8,20 @@ import typer
 from cluster.admin import api
 from cluster.admin.api import NoResponse, RequestRejected
 from cluster.admin.cluster import Cluster, map_in_threads
-from cluster.admin.operator_file import OperatorFile
 from cluster.commands.hosts import CertificateHostNamesOption
 from cluster.commands.options import Invocation, OptionalNodesArgument
+from cluster.deployment.operator_file import OperatorFile
 from cluster.errors import UsageError
 from cluster.hosts import members
-from cluster.hosts.ca_key import is_due_for_renewal
-from cluster.hosts.files import ClusterFiles
-from cluster.hosts.plan import parse_certificate_names
 from cluster.hosts.rotation_status import (
     Reports,
     expiring_operator_file_findings,
     fetch_presented_certificate,
     fetch_reports,
 )
+from cluster.secure.ca_key import is_due_for_renewal
+from cluster.secure.files import ClusterFiles
+from cluster.secure.plan import parse_certificate_names
 from kvnode.runtime.paths import exists
 from kvnode.views import routes
 from kvnode.views.findings import describe_finding

@@ -9,7 +9,6 @@ import typer
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
-from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.commands.options import (
     ClusterDirectoryOption,
     Invocation,
@@ -18,9 +17,9 @@ from cluster.commands.options import (
     parse_address,
 )
 from cluster.commands.tables import AutoFitTable, Printable
+from cluster.deployment.operator_file import CA_KEY_FILE
 from cluster.directory import OPERATOR_CREDENTIALS_FILE
 from cluster.hosts import members
-from cluster.hosts.files import CA_CERTIFICATE_FILE, ClusterFiles
 from cluster.hosts.rotation import Progress, Rotation, fetch_progress
 from cluster.hosts.rotation_status import (
     installed_token_files,
@@ -29,6 +28,7 @@ from cluster.hosts.rotation_status import (
     service_name,
     token_arguments,
 )
+from cluster.secure.files import CA_CERTIFICATE_FILE, ClusterFiles
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.runtime.paths import exists
 from kvnode.security.trust import Stage

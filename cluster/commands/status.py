@@ -31,10 +31,10 @@ from cluster.commands.tables import (
     print_findings,
     print_renderables,
 )
+from cluster.deployment.paths import FAILED_CHECK_FILE
 from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.rotation_status import credentials_findings
-from cluster.install.defaults import FAILED_CHECK_FILE
 from cluster.local import balancer, survey
 from cluster.local.balancer_settings import is_outdated
 from cluster.terminal import create_console, live_display, print_json, watch

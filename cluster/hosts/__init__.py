@@ -1,9 +1,6 @@
 """Creates secure clusters on several hosts, and adds, replaces and removes their nodes.
 
     restart.py      restarts the nodes one at a time, locally or without SSH
-    plan.py         parses NODE=HOST arguments, and derives the cluster's settings
-    ca_key.py       the keys that sign certificates and tokens
-    files.py        the directory of node files and operator files, and their certificates
     key_steps.py    the commands that give a host its list of node keys
     members.py      adds, replaces and removes nodes while the cluster runs
     growth.py       gives the node of ``stele serve`` its first peers

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from cluster.errors import UsageError
-from cluster.hosts.plan import HostSpec
+from cluster.secure.plan import HostSpec
 from kvnode.runtime.paths import exists
 from kvnode.security.identity import ANY_IPV4
 from kvnode.security.listener import ALL_INTERFACES

@@ -1,8 +1,8 @@
 """Turns the directory of ``stele serve`` into the *first host* of a cluster on several hosts.
 
-Its credentials directory already is an operator's directory (``cluster.hosts.files``), and its node
-already runs from a node file. So no database and no key moves. ``cluster.local.first_host`` runs
-the node afterwards.
+Its credentials directory already is an operator's directory (``cluster.secure.files``), and its
+node already runs from a node file. So no database and no key moves. ``cluster.local.first_host``
+runs the node afterwards.
 
 Rules
 -----
@@ -32,12 +32,12 @@ from cluster.admin.cluster import Cluster
 from cluster.directory import FIRST_NODE, ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.hosts import addresses, restart
-from cluster.hosts.files import ClusterFiles
-from cluster.hosts.plan import Host, HostSpec, plan_new_host
 from cluster.local import first_host, foreground, processes
 from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
 from cluster.planner import SINGLE_NODE_BALLAST_BYTES
+from cluster.secure.files import ClusterFiles
+from cluster.secure.plan import Host, HostSpec, plan_new_host
 from cluster.terminal import Report
 from kvnode.config.clusterfile import read_cluster_file, validate_settings
 from kvnode.security.authority import certificate_hosts

@@ -28,10 +28,14 @@ from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.admin.jobs import fetch_current_layout, fetch_layout_views, newest_layout_view
 from cluster.directory import FIRST_NODE, ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
-from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles, describe_unconfirmed_host
-from cluster.hosts.plan import Host, HostSpec, plan_host_replacement, plan_new_host
 from cluster.local import balancer, launch, processes, startup
 from cluster.local.preparation import check_not_started_elsewhere, is_running
+from cluster.secure.files import (
+    CREDENTIALS_FILE_SUFFIX,
+    ClusterFiles,
+    describe_unconfirmed_host,
+)
+from cluster.secure.plan import Host, HostSpec, plan_host_replacement, plan_new_host
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import override_settings
 from kvnode.config.commands import quote_path

@@ -22,13 +22,13 @@ from cluster.admin.cluster import Cluster, map_in_threads
 from cluster.directory import FIRST_NODE, ClusterDirectory
 from cluster.errors import CommandError
 from cluster.hosts import addresses
-from cluster.hosts.ca_key import CaKeyFile
-from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import Host, HostSpec, parse_host_spec
 from cluster.hosts.rotation_status import fetch_presented_certificate
 from cluster.local import foreground
 from cluster.local.foreground import ServeOptions
 from cluster.local.preparation import is_running
+from cluster.secure.ca_key import CaKeyFile
+from cluster.secure.files import create_cluster_directory
+from cluster.secure.plan import Host, HostSpec, parse_host_spec
 from kvnode.config.clusterfile import apply_config_file, override_settings
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import DEFAULT_OPERATOR_NAME
@@ -108,7 +108,7 @@ class Rejoining:
 
     def create_directory(self, backup_key: str) -> None:
         """Create the first host's files, and announce its address. Raises CommandError."""
-        from cluster.backup.keys.recovery_key import install_keys  # noqa: PLC0415 (slow to import)
+        from cluster.keys.recovery_key import install_keys  # noqa: PLC0415 (slow to import)
 
         var, node, secret = self._var, self.node, self._ca_key.secret
         hosts = [Host(node.id, (node,), addresses.wildcard_for(node.host))]

@@ -12,10 +12,10 @@ from typing import Final
 from cluster.admin import api, discovery
 from cluster.admin.api import NoResponse
 from cluster.admin.cluster import Cluster, ClusterUnreachable, map_in_threads
-from cluster.admin.operator_file import OperatorFile
+from cluster.deployment.operator_file import OperatorFile
+from cluster.deployment.paths import TOKENS_DIRECTORY
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import ClusterFiles
-from cluster.install.defaults import TOKENS_DIRECTORY
+from cluster.secure.files import ClusterFiles
 from kvnode.config.commands import quote_path
 from kvnode.security.trust import Stage, newest_authority_fingerprint
 from kvnode.topology.settings import NodeSettings

@@ -1,11 +1,13 @@
 """``stele install``: sets a host up to run ``stele serve`` or a node file under systemd.
 
-    defaults.py    the paths of an installed host, and the defaults that they give every command
     users.py       the service's user
     earlier.py     what an earlier installation has set up
+    units.py       generates the systemd units from the templates beside it
     checks.py      the checks that precede the first change
     changes.py     the changes to a host's files and users
     service.py     controls the service, and waits for it
+    first.py       the changes for a host that runs ``stele serve``
+    joined.py      the changes for a host that runs a node file
 
 Rules
 -----

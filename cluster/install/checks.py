@@ -7,17 +7,17 @@ from pathlib import Path
 from typing import Final
 
 from cluster.backup.format.manifest import Manifest, read_manifest
-from cluster.backup.keys.key_file import read_keys
 from cluster.backup.locations import is_url, storage_at
 from cluster.backup.restore import startup
 from cluster.backup.storage.backends import Storage
+from cluster.deployment.paths import PROGRAM_LINK, SERVICE_FILE, own_program
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError, explain_write_errors
 from cluster.install import earlier
 from cluster.install.changes import find_program, read_text
-from cluster.install.defaults import PROGRAM_LINK, SERVICE_FILE, own_program
 from cluster.install.earlier import Served
 from cluster.install.users import SERVICE_USER, acting_as_owner_of, service_can_access
+from cluster.keys.key_file import read_keys
 from cluster.local.foreground import PORT_DEFAULT
 from cluster.local.processes import check_ports_free
 from cluster.planner import plan_single_node

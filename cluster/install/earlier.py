@@ -7,8 +7,8 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from cluster.deployment.paths import SERVICE_FILE
 from cluster.errors import UsageError
-from cluster.install.defaults import SERVICE_FILE
 from cluster.install.users import SERVICE_USER
 from cluster.runner import parse_unit_settings, split_unit_command
 

@@ -11,11 +11,11 @@ from typing import Final
 
 from cluster.admin import api
 from cluster.admin.cluster import Cluster
+from cluster.deployment.paths import SERVICE_FILE
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.install import changes
 from cluster.install.changes import Change, run
-from cluster.install.defaults import SERVICE_FILE
 from cluster.install.users import acting_as_owner_of, service_user
 from kvnode.config.ownership import groups_of
 from kvnode.runtime.memory_files import create_memory_file

@@ -1,6 +1,6 @@
 """Creates and updates the credentials of a secure local cluster.
 
-They are in a directory like that of a cluster on several hosts (``cluster.hosts.files``), in which
+They are in a directory like that of a cluster on several hosts (``cluster.secure.files``), in which
 each node counts as a host.
 
 Rules
@@ -20,17 +20,17 @@ from msgspec.structs import replace
 
 from cluster.admin import api
 from cluster.admin.cluster import Cluster
-from cluster.admin.operator_file import CA_KEY_FILE
+from cluster.deployment.operator_file import CA_KEY_FILE
 from cluster.directory import ClusterDirectory
-from cluster.hosts.ca_key import CaKeyFile
-from cluster.hosts.files import (
+from cluster.local import processes
+from cluster.secure.ca_key import CaKeyFile
+from cluster.secure.files import (
     CA_CERTIFICATE_FILE,
     ClusterFiles,
     create_cluster_directory,
     read_cluster_id_and_secret,
 )
-from cluster.hosts.plan import Host
-from cluster.local import processes
+from cluster.secure.plan import Host
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.secret import ClusterIdentity

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cluster.audit.sealed import Decrypter, Keys
-from cluster.key_sources import find_node_keys
+from cluster.secure.key_sources import find_node_keys
 from kvnode.config.secret import read_secret
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import decode

@@ -23,7 +23,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from cluster.backup.format.reading import open_backup, read_lines
-from cluster.backup.keys.key_file import read_keys
+from cluster.keys.key_file import read_keys
 from scripts.hosts import stolen
 from scripts.hosts.deployment import Hosts, run_on_hosts, target_at
 from scripts.hosts.network import Network

@@ -27,10 +27,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.backup.format.reading import open_backup
 from cluster.backup.locations import parse_s3_url, storage_at
 from cluster.backup.storage.backends import MANIFEST_FILE
+from cluster.deployment.operator_file import CA_KEY_FILE
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, CommandError
 from docservice.client.errors import SteleError
 from kvnode.storage.disk import replace_file

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from cluster.admin.cluster import Cluster
-from cluster.hosts.files import CA_CERTIFICATE_FILE
+from cluster.secure.files import CA_CERTIFICATE_FILE
 from docservice.client import Client
 from kvnode.security.tokens import Scope
 from kvnode.views import routes

@@ -29,9 +29,9 @@ from typing import Annotated, Final, NamedTuple
 import typer
 
 from cluster.backup.format.reading import open_backup
-from cluster.backup.keys.key_file import read_keys
 from cluster.backup.storage.backends import BackupError
 from cluster.errors import CommandError
+from cluster.keys.key_file import read_keys
 from docservice.client.errors import SteleError
 from scripts.command import run
 from scripts.recovery.application import Application

@@ -7,9 +7,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from cluster.backup.keys.key_file import add_key, read_keys
 from cluster.backup.storage.backends import BackupError, DirectoryStorage
 from cluster.directory import BACKUP_KEY_FILE
+from cluster.keys.key_file import add_key, read_keys
 from scripts.stage.cluster import ClusterError, LocalCluster, complete_lines, wait_until
 from scripts.stage.expect import expect
 from scripts.stage.report import say

@@ -6,7 +6,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import ClusterFiles
+from cluster.secure.files import ClusterFiles
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.writing import write_credentials_file

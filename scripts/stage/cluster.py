@@ -25,8 +25,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import CA_CERTIFICATE_FILE, CREDENTIALS_FILE_SUFFIX
 from cluster.local import processes, startup
+from cluster.secure.files import CA_CERTIFICATE_FILE, CREDENTIALS_FILE_SUFFIX
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_trust_bundle
 from kvnode.security.contexts import client_context

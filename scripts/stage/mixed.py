@@ -5,8 +5,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX
 from cluster.local import processes
+from cluster.secure.files import CREDENTIALS_FILE_SUFFIX
 from scripts.stage.cluster import LocalCluster, wait_until
 from scripts.stage.releases import Environment
 

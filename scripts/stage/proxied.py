@@ -15,12 +15,12 @@ from typing import Any, Final
 
 import msgspec
 
-from cluster.hosts.files import (
-    create_cluster_directory,
-)
-from cluster.hosts.plan import plan_secure_cluster_from_local
 from cluster.local import processes, startup
 from cluster.planner import plan_cluster
+from cluster.secure.files import (
+    create_cluster_directory,
+)
+from cluster.secure.plan import plan_secure_cluster_from_local
 from kvnode.config.template import render_cluster_file
 from kvnode.config.writing import write_credentials_file
 from kvnode.topology.settings import ClusterSettings

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from cluster.audit import search as auditor
-from cluster.key_sources import find_node_keys
+from cluster.secure.key_sources import find_node_keys
 from scripts.stage.backups import decrypt_backup_file
 from scripts.stage.cluster import ClusterError
 

@@ -24,7 +24,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from cluster.audit.search import audit
-from cluster.key_sources import find_node_keys
+from cluster.secure.key_sources import find_node_keys
 from docservice.http.wire.bodies import BULK_OPERATIONS_MAX
 from kvnode.storage.database import open_database
 from kvnode.storage.keys import SUBJECT_INDEX_PREFIX

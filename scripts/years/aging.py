@@ -23,8 +23,8 @@ from typing import Annotated, Final
 import typer
 
 from cluster.backup.format.manifest import read_manifest
-from cluster.commands.units import check_commands, renewal_command
-from cluster.hosts.files import CA_CERTIFICATE_FILE
+from cluster.install.units import check_commands, renewal_command
+from cluster.secure.files import CA_CERTIFICATE_FILE
 from docservice.client import Client, SteleError
 from scripts.bench.results import Line, Table, machine
 from scripts.command import run

@@ -1,7 +1,7 @@
 """A release with the longest names that Kubernetes allows, and the files of its nodes."""
 
-from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
+from cluster.secure.files import create_cluster_directory
+from cluster.secure.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart.release import Release
 
 #: The longest names that the chart and Kubernetes allow.

@@ -18,7 +18,7 @@ from cluster.backup.writer import lineage
 from cluster.commands import backup, restore
 from cluster.commands.options import Invocation
 from cluster.directory import ClusterDirectory
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
+from cluster.secure.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart import cli
 from deploy.helm.stele_chart.errors import Blocked
 from deploy.helm.stele_chart.release import Release

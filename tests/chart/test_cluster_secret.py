@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import ClusterFiles, create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
+from cluster.secure.files import ClusterFiles, create_cluster_directory
+from cluster.secure.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart import cli
 from deploy.helm.stele_chart.errors import Blocked
 from deploy.helm.stele_chart.packing import unpack

@@ -4,8 +4,8 @@ import base64
 
 import pytest
 
-from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
+from cluster.secure.files import create_cluster_directory
+from cluster.secure.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart import controller
 from deploy.helm.stele_chart.errors import Blocked
 from deploy.helm.stele_chart.kube import data_of

@@ -8,8 +8,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
+from cluster.secure.files import create_cluster_directory
+from cluster.secure.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart import cli, controller
 from deploy.helm.stele_chart.plan import Layout, Pod
 from deploy.helm.stele_chart.release import Release

@@ -14,8 +14,8 @@ from http.client import HTTPSConnection
 from cluster.admin import api
 from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import ClusterFiles
 from cluster.local.survey import query_nodes
+from cluster.secure.files import ClusterFiles
 from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import CertificateAuthority

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from cluster.backup.format.reading import open_backup
-from cluster.backup.keys.key_file import add_key
+from cluster.keys.key_file import add_key
 from scripts.stage.cluster import wait_until
 
 pytestmark = pytest.mark.cluster

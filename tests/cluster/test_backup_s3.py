@@ -12,10 +12,10 @@ from random import Random
 
 import pytest
 
-from cluster.backup.keys.key_file import add_key
 from cluster.backup.locations import storage_at
 from cluster.backup.steps import run_steps
 from cluster.backup.storage.backends import BackupLocked, RetainedCopies
+from cluster.keys.key_file import add_key
 from scripts.stage.ports import free_ports
 from scripts.stage.s3 import KEY, SECRET, boto3_pointed_at, running_minio
 from scripts.stage.search import search, traces_of

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from cluster.audit.search import audit
-from cluster.key_sources import find_node_keys
+from cluster.secure.key_sources import find_node_keys
 from kvnode.security.tokens import Scope
 from kvnode.storage.sealing.node_keys import NodeKey
 from scripts.stage.cluster import call, wait_until

@@ -14,7 +14,7 @@ import typer
 from cluster.__main__ import build_app
 from cluster.admin import api
 from cluster.admin.cluster import Cluster
-from cluster.hosts.files import ClusterFiles
+from cluster.secure.files import ClusterFiles
 from kvnode.storage.sealing.node_keys import NodeKey
 from kvnode.views import routes
 from scripts.stage.cluster import wait_until

@@ -22,9 +22,9 @@ from cluster.admin.cluster import Cluster
 from cluster.backup.restore import takeover
 from cluster.directory import ClusterDirectory
 from cluster.hosts import members, restart
-from cluster.hosts.files import ClusterFiles
 from cluster.local import first_host
 from cluster.local.preparation import is_running
+from cluster.secure.files import ClusterFiles
 from kvnode.security.authority import certificate_hosts, expires_at_s
 from scripts.stage.certificates import backdate
 from scripts.stage.cluster import wait_until

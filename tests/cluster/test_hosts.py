@@ -14,7 +14,7 @@ from playwright.sync_api import expect
 
 from cluster.admin import api
 from cluster.backup.format.reading import open_backup, unpack_tar_backup
-from cluster.backup.keys.key_file import read_keys
+from cluster.keys.key_file import read_keys
 from kvnode.security.tokens import Scope
 from scripts.browser import chromium, open_page
 from scripts.stage.cluster import complete_lines, wait_until

@@ -10,8 +10,8 @@ import pytest
 
 from cluster.backup.format.manifest import read_manifest
 from cluster.backup.format.reading import open_backup
-from cluster.backup.keys.key_file import read_keys
 from cluster.backup.restore import takeover
+from cluster.keys.key_file import read_keys
 from cluster.local import foreground
 from kvnode.storage.database import open_database
 from kvnode.storage.keys import RECORD_PREFIX

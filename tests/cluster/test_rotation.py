@@ -16,8 +16,8 @@ import msgspec
 import pytest
 
 from cluster.hosts import rotation
-from cluster.hosts.files import ClusterFiles
 from cluster.local.balancer import find_envoy
+from cluster.secure.files import ClusterFiles
 from kvnode.admin.operators import SESSION_COOKIE_NAME
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.security.contexts import client_context

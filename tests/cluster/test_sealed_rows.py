@@ -13,7 +13,7 @@ from http.client import HTTPException
 import pytest
 
 from cluster.audit.search import audit
-from cluster.key_sources import find_node_keys
+from cluster.secure.key_sources import find_node_keys
 from scripts.stage.cluster import call, wait_until
 from tests.cluster.documents import check_readable
 from tests.support.clusters import QUICK

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from cluster.admin import api
 from cluster.backup.format.manifest import read_manifest, write_manifest
-from cluster.backup.keys.key_file import generate_key
 from cluster.backup.restore import driver, takeover
 from cluster.errors import CommandError
+from cluster.keys.key_file import generate_key
 from cluster.local import foreground, processes
 from cluster.planner import Partitioning
 from kvnode.config.clusterfile import read_cluster_file

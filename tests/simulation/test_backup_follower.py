@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from cluster.backup.format import writing
 from cluster.backup.format.manifest import read_manifest, write_manifest
 from cluster.backup.format.reading import open_backup
-from cluster.backup.keys.key_file import generate_key, parse_keys
 from cluster.backup.restore.restoring import documents_then_tombstones
 from cluster.backup.restore.verifying import compare_with_cluster
 from cluster.backup.storage.backends import BackupError, DirectoryStorage
 from cluster.backup.writer import erasing
 from cluster.backup.writer.following import STANDBY_S, Follower
 from cluster.backup.writer.verdict import Verdict
+from cluster.keys.key_file import generate_key, parse_keys
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
 from kvnode.views.backup import RootsRequest, encode_last_backup_time

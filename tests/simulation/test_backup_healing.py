@@ -8,11 +8,11 @@ from contextlib import suppress
 import pytest
 
 from cluster.backup.format.manifest import read_manifest
-from cluster.backup.keys.key_file import NO_KEYS, generate_key, parse_keys
 from cluster.backup.storage.backends import BackupDamaged, DirectoryStorage
 from cluster.backup.writer.following import STANDBY_S
 from cluster.backup.writer.healing import NotHealed
 from cluster.backup.writer.taking import heal_backup
+from cluster.keys.key_file import NO_KEYS, generate_key, parse_keys
 from kvnode.topology.ids import format_document_id
 from kvnode.views.backup import encode_backup_damage, encode_last_backup_time
 from tests.simulation.commands import SimNodes

@@ -15,8 +15,8 @@ from cluster.backup.format.manifest import (
     read_manifest,
     write_manifest,
 )
-from cluster.backup.keys.key_file import generate_key, parse_keys
 from cluster.backup.storage.backends import DirectoryStorage
+from cluster.keys.key_file import generate_key, parse_keys
 from kvnode.services.backup.lines import required_record_version
 from kvnode.topology.ids import parse_document_id, partition_of
 

@@ -1,6 +1,6 @@
 """Planned clusters: settings for regions of any size, and three example hosts."""
 
-from cluster.hosts.plan import parse_host_spec
+from cluster.secure.plan import parse_host_spec
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
 
 ID, SECRET = "ab" * 16, "cd" * 32

@@ -56,14 +56,18 @@ LAYERS = """
     docservice.http docservice.redis
     docservice.standin
     docservice.process docservice.access_logging docservice.stele
-    cluster cluster.edge cluster.install.defaults
-    cluster.admin.operator_file cluster.admin.api cluster.planner
+    cluster
+    cluster.edge
+    cluster.access_search
+    cluster.deployment
+    cluster.runner
     cluster.directory
-    cluster.backup.keys
+    cluster.keys
     cluster.admin
-    cluster.hosts.ca_key cluster.hosts.files cluster.hosts.plan
+    cluster.secure
     cluster.local
-    cluster.hosts cluster.loading
+    cluster.hosts
+    cluster.loading
     cluster.backup
     cluster.backup.storage
     cluster.backup.locations
@@ -72,7 +76,10 @@ LAYERS = """
     cluster.backup.nodes
     cluster.backup.writer
     cluster.backup.restore
-    cluster.erasure cluster.recovery cluster.install
+    cluster.serving
+    cluster.install
+    cluster.erasure
+    cluster.recovery
     cluster.commands
 """
 ORDER = {name: at for at, names in enumerate(LAYERS.split("\n")) for name in names.split()}
@@ -122,7 +129,7 @@ WALL_CLOCK_READERS = {
         cluster.backup.storage.s3._translate_errors
     """,
     "dates or checks certificates, which TLS judges by the wall clock": """
-        cluster.hosts.ca_key cluster.hosts.files.create_operator_credentials
+        cluster.secure.ca_key cluster.secure.files.create_operator_credentials
         cluster.hosts.rotation_status.credentials_findings
         kvnode.node.start docservice.__main__._serve_until_stopped
         cluster.commands.backup_warnings.warn_if_operator_file_expires
@@ -239,6 +246,18 @@ def test_no_module_imports_a_higher_layer(imports):
     assert [(a, b) for a, b in ours if a not in PACKAGES and layer(b) > layer(a)] == []
 
 
+def test_each_folder_of_the_command_has_one_place_in_the_order(imports):
+    """The layers would let a single module jump the order, and with it two folders form a cycle."""
+    folders = {f"cluster.{path.parent.name}" for path in ROOT.glob("cluster/*/__init__.py")}
+    assert len({ORDER[folder] for folder in folders}) == len(folders)
+    ours = [
+        tuple(".".join(name.split(".")[:2]) for name in pair)
+        for pair in imports
+        if all(name.startswith("cluster.") for name in pair)
+    ]
+    assert find_cycle([(a, b) for a, b in ours if a != b]) == []
+
+
 def test_nodes_and_document_services_do_not_import_the_cli(imports):
     """This holds for their entry points too, which the layers do not restrict."""
     command = ["cluster"]
@@ -267,7 +286,7 @@ def test_no_error_of_a_disk_hides_a_link_a_mount_or_a_listed_file(modules):
     """These hide errors too. ``kvnode.runtime.paths`` has replacements."""
     hiding = ("lexists", "is_symlink", "is_mount", "glob", "rglob", "iglob")
     # These report the error later, read /proc, or only choose a message.
-    exempt = ["cluster.loading", "cluster.audit", "cluster.key_sources"]
+    exempt = ["cluster.loading", "cluster.audit", "cluster.secure.key_sources"]
     exempt += ["cluster.local.healthcheck", "cluster.local.owner"]
     assert [
         f"{module}:{node.lineno}"

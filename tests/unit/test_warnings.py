@@ -38,19 +38,19 @@ REASONS = {
         commands.layout._print_layout commands.load._advise_on_directory
         commands.load._advise_on_size_limit commands.put.put commands.recover._copy_document
         commands.recover._put_under_key commands.rm.rm commands.secrets._read_content
-        commands.secrets.create commands.serve.serve commands.serve_backup._finish_restore*2
-        commands.serve_host.create_cluster commands.serve_host.create_planned_cluster
-        commands.serve_host.open_cluster*2 commands.serve_peers.replace_first_host*2
+        commands.secrets.create commands.serve.serve serving.backup._finish_restore*2
+        serving.host.create_cluster serving.host.create_planned_cluster
+        serving.host.open_cluster*2 serving.rejoin.replace_first_host*2
         commands.times.show commands.times.show_time commands.tokens.new_token
     """,
     "The command reports all problems, and then exits with an error.": """
         backup.restore.driver._restore_revocations_and_quotas commands.access_log.search
         commands.backup._print_result commands.backup._verify_backup*2
-        commands.backup.warn_if_incomplete commands.backup.warn_of_loss*4
+        backup.restore.completeness.warn_if_incomplete commands.backup.warn_of_loss*4
         commands.export._warn_of_losses commands.inspection.list_traces
         commands.load._report_failures_and_get_exit_code*2 commands.load._store_documents
         commands.prometheus.show_backup_age commands.recover_period.recover_period*2
-        commands.regions._unfinished_return_warning commands.serve_backup._finish_restore
+        commands.regions._unfinished_return_warning
         commands.tokens.renew_tokens
     """,
     "The command only reads, and names what its output lacks or may have misread.": """
@@ -84,24 +84,24 @@ REASONS = {
     " error would also stop the node or the retries.": """
         backup.restore.startup.set_up_keys commands.backup.warn_of_loss
         commands.backup_follow._print_problem commands.serve._announce
-        commands.serve_host._set_up_keys
+        serving.host._set_up_keys
     """,
     "The directory has its own data and key, and a node must start although its backup is "
     "away. The follower compares the two, and closes a node that is behind.": """
         backup.restore.evidence._in_child backup.restore.start.with_data
-        commands.serve_backup._read_given_keys commands.serve_backup.prepare
+        serving.backup._read_given_keys serving.backup.prepare
     """,
     "The doctor or a receipt reports this too, until it is fixed. An error would stop the "
     "backups or the node, and fix nothing.": """
         backup.restore.finalizing.restore_format*2 commands.backup_keys.warn_of_dropped_recipients
         commands.backup_warnings.warn_if_operator_file_expires
         commands.backup_warnings.warn_of_retained_copies*2 commands.serve._announce*2
-        commands.serve._set_up_redis_port commands.serve_host._warn_of_shared_disk
+        commands.serve._set_up_redis_port serving.host._warn_of_shared_disk
     """,
     "The key is exposed already. Using it exposes nothing more, and a restore may depend on "
     "it.": """
         commands.backup_keys._read_and_warn commands.backup_keys.warn_if_recovery_key
-        commands.like._find_keys commands.serve_backup._read_given_keys
+        commands.like._find_keys serving.backup._read_given_keys
     """,
     "The new key is in its file, and the result says to save that file instead.": """
         commands.backup_keys._update_recovery_key_beside
@@ -129,7 +129,7 @@ REASONS = {
         install.changes.restored_backup
     """,
     "The start is rejected, or the node exits, right after this message.": """
-        backup.restore.start._keep_refusing commands.serve_peers.replace_first_host
+        backup.restore.start._keep_refusing serving.rejoin.replace_first_host
     """,
     "The peers pass the decision on.": """
         commands.backup_follow.accept_loss

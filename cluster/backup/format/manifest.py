@@ -14,11 +14,11 @@ from typing import IO, Annotated, Final, Literal
 
 import msgspec
 
-from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage.backends import ENCRYPTED_SUFFIX, ManifestDamaged, Storage
 from cluster.backup.storage.backends import MANIFEST_FILE as MANIFEST_FILE  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage.backends import BackupError as BackupError  # noqa: PLC0414 (re-exported)
+from cluster.keys.key_file import BackupKeys
 from kvnode.state.registry_kinds import validate_entry
 from kvnode.topology.settings import COPIES_MAX, PARTITIONS_MAX
 from kvnode.views.backup import AccessEntry, BackupClusterInfo, ClusterConfiguration

@@ -35,9 +35,9 @@ from cluster.backup.format.manifest import (
     read_manifest,
     require_keys,
 )
-from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage.backends import BackupDamaged, BackupError, Storage, UnpackedStorage
+from cluster.keys.key_file import NO_KEYS, BackupKeys
 from cluster.spool import Spool, SpooledFile, SpoolError
 from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
 from kvnode.views.backup import BackupLine

@@ -29,9 +29,9 @@ from cluster.backup.format.generations import record_from_summary
 from cluster.backup.format.index import KEY_SUMMARIES_FAMILY, Index, RecordDigests
 from cluster.backup.format.manifest import BackupLayer, LayerPart
 from cluster.backup.format.reading import Backup, decode_backup_line, document_id_of, spool_error
-from cluster.backup.keys.chunks import decrypt_chunks
-from cluster.backup.keys.encryption import CHUNK_BYTES, DecryptionError, decrypt
 from cluster.backup.storage.backends import BackupDamaged
+from cluster.keys.chunks import decrypt_chunks
+from cluster.keys.encryption import CHUNK_BYTES, DecryptionError, decrypt
 from cluster.spool import Spool, SpooledFile, SpoolError
 from kvnode.replica.hashtree import digest_of
 from kvnode.services.backup.lines import line_to_record, record_to_line

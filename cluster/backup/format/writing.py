@@ -42,7 +42,6 @@ from cluster.backup.format.manifest import (
     checksum_file,
 )
 from cluster.backup.format.reading import Backup, decode_backup_line
-from cluster.backup.keys.encryption import CHUNK_BYTES, encrypt
 from cluster.backup.steps import Steps
 from cluster.backup.storage.backends import (
     DATA_FILE_SUFFIX,
@@ -50,6 +49,7 @@ from cluster.backup.storage.backends import (
     INDEX_SUFFIX,
     Storage,
 )
+from cluster.keys.encryption import CHUNK_BYTES, encrypt
 from cluster.spool import Spool
 from kvnode.services.backup.lines import required_record_version
 from kvnode.views.backup import BackupLine, MerkleTreeRange

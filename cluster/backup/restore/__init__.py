@@ -13,6 +13,7 @@ evidence.py     reads the facts for that decision
 refusals.py     the errors and warnings for that decision
 startup.py      checks the keys and the target of such a start
 takeover.py     detects a follower that still runs, and fences the old host
+completeness.py describes up to which time a backup has all writes
 verifying.py    checks the files, and compares them with the live cluster
 exporting.py    writes documents as files that ``stele load`` reads
 """

@@ -1,6 +1,6 @@
 """The machine on which ``cluster.backup.restore.start`` runs: its directory, node and keys.
 
-``stele serve --backup`` supplies the real one (``cluster.commands.serve_host``), and the simulator
+``stele serve --backup`` supplies the real one (``cluster.serving.host``), and the simulator
 another. A host decides nothing.
 """
 

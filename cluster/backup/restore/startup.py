@@ -17,12 +17,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster.backup.format.manifest import Manifest, find_missing_recipients
-from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, generate_key, merge_keys, read_keys
-from cluster.backup.keys.recovery_key import install_keys, is_recovery_key, recover_identity
 from cluster.backup.storage.backends import MANIFEST_FILE, BackupLocked, DirectoryStorage, Storage
 from cluster.directory import RECOVERY_KEY_FILE, ClusterDirectory
 from cluster.errors import UsageError
-from cluster.hosts.ca_key import CaKeyFile
+from cluster.keys.key_file import NO_KEYS, BackupKeys, generate_key, merge_keys, read_keys
+from cluster.keys.recovery_key import install_keys, is_recovery_key, recover_identity
+from cluster.planner import Partitioning
+from cluster.secure.ca_key import CaKeyFile
 from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.runtime.paths import is_dir, lexists
@@ -164,3 +165,7 @@ def describe_unfit_key(keys: BackupKeys, manifest: Manifest, *, has_secret: bool
             "--backup-key with the current recovery key or backup.key."
         )
     return ""
+
+
+def partitioning_of(manifest: Manifest) -> Partitioning:
+    return Partitioning(manifest.partitions, manifest.bucket_ms / 1000)

@@ -29,10 +29,10 @@ from io import BytesIO
 from pathlib import Path, PurePosixPath
 from typing import IO, Final, NoReturn
 
-from cluster.backup.keys.encryption import DecryptionError, decrypt
-from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.steps import Steps
 from cluster.errors import EXIT_USAGE, CommandError
+from cluster.keys.encryption import DecryptionError, decrypt
+from cluster.keys.key_file import NO_KEYS, BackupKeys
 from cluster.spool import Spool, SpooledFile
 from kvnode.config.ownership import acting_as_owner, is_within_service
 from kvnode.runtime.paths import exists, files_like, is_dir, is_file, is_symlink

@@ -54,7 +54,6 @@ from botocore.exceptions import (
     NoCredentialsError,
 )
 
-from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
 from cluster.backup.steps import Steps
 from cluster.backup.storage.backends import (
     ALL_LAYER_DIRECTORY_SUFFIXES,
@@ -74,6 +73,7 @@ from cluster.backup.storage.s3_conditions import (
 )
 from cluster.backup.storage.s3_leftovers import LeftoverRemover
 from cluster.backup.storage.s3_outages import OutageRetries
+from cluster.keys.key_file import NO_KEYS, BackupKeys
 from cluster.spool import Spool
 from kvnode.runtime.system import SystemClock
 

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from cluster.admin.cluster import Cluster
-from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.backup.writer.follow_loop import CleanUpFailed, Outcome, keep_following
 from cluster.backup.writer.following import Follower, Update
 from cluster.errors import CommandError, translate_keyboard_interrupt
+from cluster.keys.key_file import BackupKeys
 from cluster.terminal import print_stderr
 from kvnode.errors import ConfigError
 from kvnode.runtime.paths import is_file

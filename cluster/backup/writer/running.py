@@ -14,7 +14,6 @@ from cluster.admin.cluster import Cluster
 from cluster.backup.format.manifest import require_keys_for_writing
 from cluster.backup.format.reading import TEMP_FILE_WRITE_ERROR_ADVICE
 from cluster.backup.format.scope import ErasedItem, build_scope
-from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.storage.backends import Storage, TarStreamStorage
 from cluster.backup.writer.forgetting import BackupErasure, erase_in_backup
@@ -22,6 +21,7 @@ from cluster.backup.writer.lineage import check_is_encrypted
 from cluster.backup.writer.taking import BackupRunResult, heal_backup, take_backup
 from cluster.backup.writer.target import check_is_backup_of, read_manifest_unless_damaged
 from cluster.errors import explain_write_errors, translate_keyboard_interrupt
+from cluster.keys.key_file import BackupKeys
 from cluster.terminal import progress_bars
 from kvnode.views import routes
 from kvnode.views.backup import BackupClusterInfo, StoredNames, StoredNamesRequest

@@ -33,13 +33,13 @@ from msgspec.structs import replace
 
 from cluster.backup.format.manifest import BackupLayer, Manifest
 from cluster.backup.format.writing import LayerWriter, PartitionGroupBuffer
-from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.writer.comparing import BackupComparison, Baseline
 from cluster.backup.writer.lineage import FollowingRefused
 from cluster.backup.writer.target import Target
 from cluster.backup.writer.verdict import Facts, Verdict, judge
 from cluster.backup.writer.working_index import KnownPartition
+from cluster.keys.key_file import BackupKeys
 from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 from kvnode.views.backup import (
     DELETED,

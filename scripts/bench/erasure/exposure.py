@@ -16,7 +16,7 @@ from typing import Final
 import typer
 
 from cluster.audit.sealed import Decrypter, Keys
-from cluster.key_sources import find_node_keys
+from cluster.secure.key_sources import find_node_keys
 from docservice.client import Client, How
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 from scripts.command import run

@@ -12,7 +12,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from cluster.backup.format.manifest import BackupLayer
-from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.nodes.marks import MarkedNodes
 from cluster.backup.restore import salvaging, startup
 from cluster.backup.storage.backends import BackupError, DirectoryStorage
@@ -22,6 +21,7 @@ from cluster.backup.writer.comparing import BackupComparison
 from cluster.backup.writer.following import Follower
 from cluster.backup.writer.target import Target, layer_name
 from cluster.backup.writer.working_index import WorkingIndex
+from cluster.keys.key_file import BackupKeys
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.services.backup import followed, reading
 from kvnode.services.backup.followed import FollowedBackup

@@ -14,12 +14,12 @@ from types import SimpleNamespace
 from msgspec.structs import replace
 
 from cluster.backup.format.reading import open_backup
-from cluster.backup.keys import recovery_key
-from cluster.backup.keys.key_file import generate_key, parse_keys
 from cluster.backup.restore import driver, salvaging, startup, verifying
 from cluster.backup.storage.backends import UnpackedStorage
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
+from cluster.keys import recovery_key
+from cluster.keys.key_file import generate_key, parse_keys
 from kvnode.topology.ids import fingerprint_secret
 from tests.simulation.following.target import Target, TargetStorage
 from tests.simulation.invariants import BOUNDS

@@ -5,9 +5,9 @@ from random import Random
 import pytest
 
 from cluster.backup.format.reading import open_backup
-from cluster.backup.keys.key_file import NO_KEYS
 from cluster.backup.storage.backends import DirectoryStorage
 from cluster.backup.writer.following import Follower, FollowingRefused
+from cluster.keys.key_file import NO_KEYS
 from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.support.backed_up_keys import Key
 from tests.simulation.support.backups import (

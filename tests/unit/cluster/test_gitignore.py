@@ -5,9 +5,9 @@ import subprocess
 import pytest
 
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import Host
 from cluster.planner import plan_single_node
+from cluster.secure.files import create_cluster_directory
+from cluster.secure.plan import Host
 
 pytestmark = pytest.mark.needs("git")
 SETTINGS = plan_single_node(cluster_id="0" * 32, port=8080, config=None, secure=True)

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from cluster import runner
-from cluster.commands.units import serve_unit_text
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
+from cluster.install.units import serve_unit_text
 from cluster.local.served import explaining_options_of_service
 from tests.support.clusters import typed
 

@@ -10,6 +10,7 @@ from cluster.admin import api, findings
 from cluster.admin.api import AccessDenied, NoResponse, WrongCluster
 from cluster.admin.cluster import ClusterUnreachable, unreachable_error
 from cluster.commands import access
+from cluster.deployment.access import open_cluster_file
 from cluster.errors import UsageError
 from cluster.planner import plan_cluster
 from kvnode.security.listener import TLS_REQUIRED_RESPONSE
@@ -36,7 +37,7 @@ class Secure(Ready):
 def node(tmp_path_factory):
     directory = tmp_path_factory.mktemp("prod")
     write_cluster(directory, ["127.0.0.1"] * 3, port_base=8000)
-    return api.open_cluster_file(directory / "operator.stele").node[0]
+    return open_cluster_file(directory / "operator.stele").node[0]
 
 
 def at(node, port):

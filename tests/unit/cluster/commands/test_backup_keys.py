@@ -2,9 +2,9 @@
 
 import pytest
 
-from cluster.backup.keys.key_file import add_key, read_keys
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import read_cluster_id_and_secret
+from cluster.keys.key_file import add_key, read_keys
+from cluster.secure.files import read_cluster_id_and_secret
 from kvnode.topology.ids import fingerprint_secret
 from tests.support.backups import write_backup
 from tests.support.commands import stele

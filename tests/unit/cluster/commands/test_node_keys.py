@@ -13,7 +13,7 @@ from itertools import count
 import msgspec
 import pytest
 
-from cluster.key_lists import lock_key_list
+from cluster.secure.key_lists import lock_key_list
 from kvnode.config import key_list
 from kvnode.storage.database import create_database
 from kvnode.storage.sealing.node_keys import LISTED_KEYS_MAX, NodeKey, NodeKeys

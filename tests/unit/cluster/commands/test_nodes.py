@@ -19,10 +19,10 @@ from cluster.commands.options import Invocation, OutputFormat
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, Interrupted, UsageError
 from cluster.hosts import members
-from cluster.hosts.plan import HostSpec
 from cluster.local import launch
 from cluster.local.startup import StartingProcess
 from cluster.planner import plan_cluster
+from cluster.secure.plan import HostSpec
 from kvnode.views import routes
 from kvnode.views.former_disks import LEFT, FormerDisk
 from kvnode.views.layout import MemberPartitionCounts, RegionLayout, StagedChanges

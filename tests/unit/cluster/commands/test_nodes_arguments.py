@@ -8,8 +8,8 @@ import pytest
 from cluster.commands import layout
 from cluster.directory import ClusterDirectory
 from cluster.hosts import members
-from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import HostSpec, plan_secure_cluster
+from cluster.secure.files import create_cluster_directory
+from cluster.secure.plan import HostSpec, plan_secure_cluster
 from kvnode.config.template import render_cluster_file
 from tests.support.admin import fake_admin_api
 from tests.support.commands import SETTINGS, stele

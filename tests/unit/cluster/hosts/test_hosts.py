@@ -10,12 +10,18 @@ from hypothesis import strategies as st
 from cluster.admin import api
 from cluster.admin.api import NoResponse
 from cluster.admin.cluster import Cluster
-from cluster.commands.units import systemd_unit_text
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
-from cluster.hosts.files import ClusterFiles, create_cluster_directory, read_cluster_id_and_secret
-from cluster.hosts.plan import (
+from cluster.install.units import systemd_unit_text
+from cluster.local import supervisor
+from cluster.planner import plan_cluster
+from cluster.secure.files import (
+    ClusterFiles,
+    create_cluster_directory,
+    read_cluster_id_and_secret,
+)
+from cluster.secure.plan import (
     NODES_PER_HOST_MAX,
     HostSpec,
     parse_certificate_names,
@@ -24,8 +30,6 @@ from cluster.hosts.plan import (
     plan_secure_cluster,
     plan_secure_cluster_from_local,
 )
-from cluster.local import supervisor
-from cluster.planner import plan_cluster
 from cluster.terminal import create_console
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
@@ -313,7 +317,7 @@ def test_generated_systemd_unit_matches_the_one_in_deploy(capsys):
 
 def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatch, capsys):
     """Otherwise the node would fill the system disk with data from other nodes."""
-    monkeypatch.setattr("cluster.commands.units.DATA_DIRECTORY", tmp_path)
+    monkeypatch.setattr("cluster.install.units.DATA_DIRECTORY", tmp_path)
     for name in ("a1-1", "a1-2"):
         (tmp_path / name).mkdir()
     assert "mountpoint" not in stele(capsys, "unit")[0]

@@ -13,8 +13,8 @@ from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.hosts import members, rotation
-from cluster.hosts.files import ClusterFiles, create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
+from cluster.secure.files import ClusterFiles, create_cluster_directory
+from cluster.secure.plan import parse_host_spec, plan_secure_cluster
 from kvnode.admin.credentials import CredentialsEndpoints
 from kvnode.admin.token_usage import TRACKED_TOKENS_MAX, TokenUsage
 from kvnode.config.credentials import read_credentials

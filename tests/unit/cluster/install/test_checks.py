@@ -2,9 +2,8 @@
 
 import pytest
 
-from cluster.commands import units
 from cluster.errors import UsageError
-from cluster.install import checks
+from cluster.install import checks, units
 
 
 def test_rejects_a_python_that_the_service_cannot_read(tmp_path, monkeypatch):

@@ -6,10 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.commands import units
 from cluster.commands.backup_interval import interval_options
 from cluster.errors import UsageError
-from cluster.install import earlier
+from cluster.install import earlier, units
 from cluster.install.earlier import Joined, Served
 
 PROGRAM = "/opt/stele/bin/stele"
@@ -78,7 +77,7 @@ def test_finds_each_line_that_an_operator_has_added_or_changed():
 
 
 def test_finds_the_required_data_disk(monkeypatch):
-    monkeypatch.setattr("cluster.commands.units.is_mount", lambda path: str(path) == "/srv/my disk")
+    monkeypatch.setattr("cluster.install.units.is_mount", lambda path: str(path) == "/srv/my disk")
     unit = unit_of(Served(Path("/srv/my disk/data")))
     assert earlier.required_mounts(unit) == [Path("/srv/my disk")]
     assert earlier.required_mounts(units.systemd_unit_text(PROGRAM)) == []

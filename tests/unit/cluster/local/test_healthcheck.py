@@ -5,10 +5,10 @@ import re
 
 import pytest
 
-from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import Host
 from cluster.local.healthcheck import Listener, find_listener
 from cluster.planner import plan_single_node
+from cluster.secure.files import create_cluster_directory
+from cluster.secure.plan import Host
 from kvnode.config.template import render_cluster_file
 from scripts.package import ROOT
 from tests.support.commands import stele

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import ClusterFiles, create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
+from cluster.secure.files import ClusterFiles, create_cluster_directory
+from cluster.secure.plan import parse_host_spec, plan_secure_cluster
 from kvnode.admin.health import (
     PURGE_STUCK_AFTER_S,
     _build_check_result,

@@ -5,9 +5,9 @@ import os
 
 import pytest
 
-from cluster.backup.keys.key_file import add_key, read_keys
 from cluster.backup.storage.backends import DirectoryStorage
 from cluster.directory import has_database
+from cluster.keys.key_file import add_key, read_keys
 from kvnode.runtime.paths import exists, files_like, is_dir, is_file, is_mount, is_symlink, lexists
 
 

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.hosts.plan import (
+from cluster.planner import plan_cluster, plan_new_node
+from cluster.secure.plan import (
     parse_host_spec,
     plan_host_replacement,
     plan_secure_cluster,
     plan_secure_cluster_from_local,
 )
-from cluster.planner import plan_cluster, plan_new_node
 from deploy.helm.stele_chart.settings import configured, parse_config, to_toml
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.template import render_cluster_file

@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster import runner
-from cluster.commands.units import serve_unit_text
 from cluster.directory import ClusterDirectory
+from cluster.install.units import serve_unit_text
 from kvnode.config.commands import console_command_rewriter
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.chart import HelmRelease

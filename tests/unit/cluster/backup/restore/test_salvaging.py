@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from cluster.backup.format.manifest import read_manifest
 from cluster.backup.format.reading import open_backup, unpack_tar_backup
-from cluster.backup.keys.key_file import NO_KEYS
 from cluster.backup.restore.salvaging import Losses, losses_of, salvage
 from cluster.backup.storage.backends import DirectoryStorage, ManifestDamaged
+from cluster.keys.key_file import NO_KEYS
 from tests.support.backups import new_keys
 from tests.support.layered_backups import (
     BUCKET_MS,

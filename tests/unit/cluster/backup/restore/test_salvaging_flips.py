@@ -9,9 +9,9 @@ from statistics import mean
 import pytest
 
 from cluster.backup.format.reading import open_backup
-from cluster.backup.keys.key_file import NO_KEYS
 from cluster.backup.restore.salvaging import Losses, losses_of, salvage
 from cluster.backup.storage.backends import DirectoryStorage
+from cluster.keys.key_file import NO_KEYS
 from tests.support.backups import new_keys
 from tests.support.layered_backups import backup_with_history, flip_bit
 

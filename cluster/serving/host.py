@@ -6,19 +6,18 @@ from pathlib import Path
 
 from cluster.admin.cluster import Cluster
 from cluster.backup.format.manifest import Manifest
-from cluster.backup.keys.key_file import BackupKeys, merge_keys, parse_keys
-from cluster.backup.keys.recovery_key import install_keys
 from cluster.backup.locations import storage_at
 from cluster.backup.restore import evidence, startup
 from cluster.backup.restore.decision import Directory
 from cluster.backup.restore.start import UNREACHABLE_ADVICE
+from cluster.backup.restore.startup import partitioning_of
 from cluster.backup.same_disk import describe_shared_disk, require_other_disk
 from cluster.backup.storage.backends import Storage
 from cluster.backup.writer.running import now_ms
-from cluster.commands import serve_peers
-from cluster.commands.like import partitioning_of
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError, explain_write_errors
+from cluster.keys.key_file import BackupKeys, merge_keys, parse_keys
+from cluster.keys.recovery_key import install_keys
 from cluster.local import (
     credentials,
     first_host,
@@ -29,6 +28,7 @@ from cluster.local import (
     writer_id,
 )
 from cluster.local.foreground import ServeOptions
+from cluster.serving import rejoin
 from cluster.terminal import print_stderr
 from kvnode.runtime.paths import exists
 from kvnode.storage.restore_marker import mark_as_outdated
@@ -112,7 +112,7 @@ class DirectoryHost:
         self._warn_of_shared_disk(storage)
 
     def find_peers(self, storage: Storage, manifest: Manifest | None) -> list[NodeSettings]:
-        peers = serve_peers.find_running_nodes(storage, manifest, self._options) if manifest else []
+        peers = rejoin.find_running_nodes(storage, manifest, self._options) if manifest else []
         if self._options.advertise and not peers:
             raise UsageError(f"{storage} has no other hosts to rejoin. Omit --advertise.")
         return peers
@@ -120,7 +120,7 @@ class DirectoryHost:
     def rejoin(self, storage: Storage, manifest: Manifest, peers: list[NodeSettings]) -> None:
         var, options = self._var, self._options
         how = startup.require_identity(var, storage, manifest), self._ca_key_file, options
-        serve_peers.replace_first_host(var, storage, manifest, peers, *how)
+        rejoin.replace_first_host(var, storage, manifest, peers, *how)
         self.open_cluster()
 
     def plan_cluster(self, storage: Storage, manifest: Manifest) -> None:

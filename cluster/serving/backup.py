@@ -3,42 +3,20 @@
 import os
 from pathlib import Path
 
-import typer
-
-from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, read_keys
-from cluster.backup.locations import is_url, parse_s3_url, reject_remote_looking
+from cluster.backup.restore.completeness import describe_completeness, warn_if_incomplete
 from cluster.backup.restore.decision import Wishes
 from cluster.backup.restore.start import Restoration, start
 from cluster.backup.same_disk import allow_same_disk
-from cluster.commands.backup import describe_completeness, warn_if_incomplete
-from cluster.commands.options import BACKUP_KEY_VARIABLE, Invocation, OutputFormat
-from cluster.commands.serve_host import DirectoryHost
-from cluster.directory import ClusterDirectory
-from cluster.errors import EXIT_DEGRADED, UsageError, explain_write_errors
+from cluster.directory import BACKUP_KEY_VARIABLE, ClusterDirectory
+from cluster.errors import CommandError, UsageError, explain_write_errors
+from cluster.keys.key_file import NO_KEYS, BackupKeys, read_keys
 from cluster.local import processes
 from cluster.local.foreground import ServeOptions
 from cluster.local.writer_id import generate_writer_id, read_writer_id, save_writer_id
-from cluster.terminal import print_stderr
+from cluster.serving.host import DirectoryHost
+from cluster.terminal import Report, print_stderr
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import format_count
-
-
-def parse_target(target: str, directory: Path) -> str:
-    """Return a URL or an absolute path, without accessing it. Raises CommandError."""
-    if is_url(target):
-        parse_s3_url(target)
-        return target
-    if target in ("", "-"):
-        raise UsageError(f"--backup cannot be {target!r}. Pass a directory or s3://BUCKET/PREFIX.")
-    # Resolving links would hang if a share is down.
-    own, other = (Path(os.path.abspath(path)) for path in (directory, target))  # noqa: PTH100
-    if other.is_relative_to(own) or own.is_relative_to(other):
-        raise UsageError(
-            f"the backup {target} and {directory} overlap, so they would be lost together. Pass a "
-            "directory on another disk to --backup, or s3://BUCKET/PREFIX."
-        )
-    reject_remote_looking(target)
-    return str(Path(target).absolute())
 
 
 def follower_command(var: ClusterDirectory, target: str, *, take_over: bool) -> list[str]:
@@ -54,6 +32,7 @@ def prepare(
     wishes: Wishes,
     key_file: Path | None,
     ca_key_file: Path | None,
+    call: Report,
 ) -> tuple[NodeSettings, ServeOptions]:
     """Like ``foreground.prepare``, but also bring the directory up to date with its backup.
 
@@ -63,8 +42,6 @@ def prepare(
         var.require_local_cluster("Back them up with `stele backup TARGET --follow`.")
     options = options._replace(is_rehearsal=wishes.rehearse)
     host = DirectoryHost(var, options, _read_given_keys(var, key_file), ca_key_file)
-    # JSON mode sends the progress to standard error, and leaves standard output to the result.
-    call = Invocation(var.root, OutputFormat.JSON)
     if had_data := host.has_data:
         _record_consent(var, options, target)
     if var.has_grown and host.has_data:
@@ -90,7 +67,7 @@ def _record_consent(var: ClusterDirectory, options: ServeOptions, target: str) -
             allow_same_disk(target, var)
 
 
-def _print_restoration(call: Invocation, restoration: Restoration) -> None:
+def _print_restoration(call: Report, restoration: Restoration) -> None:
     restored, manifest = restoration
     for line in restored.configuration.describe():
         call.report(line)
@@ -109,11 +86,10 @@ def _finish_restore(host: DirectoryHost, restoration: Restoration, wishes: Wishe
     if wishes.rehearse:
         print_stderr(f"no erasure reaches this rehearsal, so delete {host} afterwards")
     elif restoration.restored.losses:
-        print_stderr(
-            f"stele: {host} is restored, but cannot continue a damaged backup. Start it with a "
+        raise CommandError(
+            f"{host} is restored, but cannot continue a damaged backup. Start it with a "
             "new location for --backup, and without --salvage."
         )
-        raise typer.Exit(EXIT_DEGRADED)
 
 
 def _read_given_keys(var: ClusterDirectory, key_file: Path | None) -> BackupKeys:

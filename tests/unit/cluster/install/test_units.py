@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.commands.units import (
+from cluster.errors import UsageError
+from cluster.install.units import (
     follower_unit_text,
     serve_unit_text,
     systemd_unit_text,
     timer_units,
 )
-from cluster.errors import UsageError
 from tests.support.clusters import typed
 from tests.support.project import ROOT
 
@@ -60,7 +60,7 @@ def test_unit_of_a_node_file_quotes_its_paths():
 
 def test_service_gets_s3_credentials_and_requires_its_data_disk(monkeypatch):
     monkeypatch.setattr(
-        "cluster.commands.units.is_mount", lambda path: str(path) in ("/", "/var/lib")
+        "cluster.install.units.is_mount", lambda path: str(path) in ("/", "/var/lib")
     )
     unit = serve_unit_text("/bin/stele", Path("/var/lib/stele"), "s3://bucket/prefix")
     assert values(unit, "EnvironmentFile") == [["-/etc/stele/s3.env"]]

@@ -15,7 +15,9 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Final
 
-from cluster.backup.keys.key_file import (
+from cluster.directory import ClusterDirectory
+from cluster.errors import UsageError
+from cluster.keys.key_file import (
     NO_KEYS,
     BackupKeys,
     merge_keys,
@@ -23,8 +25,6 @@ from cluster.backup.keys.key_file import (
     read_keys,
     write_key_file,
 )
-from cluster.directory import ClusterDirectory
-from cluster.errors import UsageError
 from kvnode.config.secret import SECRET_BYTES, ClusterIdentity
 from kvnode.runtime.paths import lexists
 from kvnode.topology.ids import fingerprint_secret

@@ -7,13 +7,11 @@ from functools import partial
 from pathlib import Path
 
 from cluster.admin import api
-from cluster.commands import units
-from cluster.commands.service import DATA_DIRECTORY
+from cluster.deployment.paths import DATA_DIRECTORY, SERVICE_FILE
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import UsageError
-from cluster.install import changes, service
+from cluster.install import changes, service, units
 from cluster.install.changes import Change
-from cluster.install.defaults import SERVICE_FILE
 from cluster.install.users import SERVICE_USER, acting_as_owner_of
 from cluster.local.processes import check_ports_free
 from cluster.local.supervisor import read_node_file

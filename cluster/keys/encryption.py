@@ -12,7 +12,7 @@ from typing import IO, Final
 
 import pyrage
 
-from cluster.backup.keys.key_file import BackupKeys
+from cluster.keys.key_file import BackupKeys
 
 _HEADER_END_PREFIX: Final = b"--- "
 NONCE_BYTES: Final = 16

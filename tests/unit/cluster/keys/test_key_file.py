@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backup.keys.key_file import add_key, generate_key, parse_keys, read_keys
 from cluster.errors import UsageError
+from cluster.keys.key_file import add_key, generate_key, parse_keys, read_keys
 from tests.support.backups import new_keys
 
 TEXT, (OTHER,) = generate_key(), new_keys().recipients

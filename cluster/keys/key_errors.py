@@ -1,6 +1,6 @@
 """Names the cause when a key file is invalid. No message repeats any of the file's text.
 
-Only a recovery key is repaired instead (``cluster.backup.keys.pasted``).
+Only a recovery key is repaired instead (``cluster.keys.pasted``).
 """
 
 import re

@@ -2,8 +2,8 @@
 
     ca.key            the CA's key and the cluster's secrets; needed to add nodes, and to renew or
                       rotate certificates
-    backup.key        encrypts and decrypts backups (``cluster.backup.keys.key_file``)
-    recovery.key      backup.key with the cluster secret (``cluster.backup.keys.recovery_key``)
+    backup.key        encrypts and decrypts backups (``cluster.keys.key_file``)
+    recovery.key      backup.key with the cluster secret (``cluster.keys.recovery_key``)
     ca.crt            the CA certificate, with which applications verify the cluster
     operator.stele    gives an operator access from any machine
     NAME.stele        everything that a host needs to run its nodes
@@ -32,13 +32,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cluster.admin.operator_file import CA_KEY_FILE, OperatorFile
+from cluster.deployment.operator_file import CA_KEY_FILE, OperatorFile
 from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory
 from cluster.errors import UsageError
 from cluster.gitignore import create_ignore_file
-from cluster.hosts.ca_key import CaKeyFile
-from cluster.hosts.plan import Host
 from cluster.planner import reapply_host_overrides
+from cluster.secure.ca_key import CaKeyFile
+from cluster.secure.plan import Host
 from kvnode.config.clusterfile import override_settings, read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credentials, read_trust_bundle
 from kvnode.config.secret import ClusterIdentity, read_secret
@@ -131,7 +131,7 @@ def create_cluster_directory(
         )
         signing.write(draft / CA_KEY_FILE)
         if backup_key:
-            from cluster.backup.keys.recovery_key import install_keys
+            from cluster.keys.recovery_key import install_keys
 
             install_keys(ClusterDirectory(draft), backup_key, secret)
         (draft / CA_CERTIFICATE_FILE).write_text(signing.trust.authority, encoding="ascii")
@@ -411,3 +411,8 @@ class ClusterFiles:
             path, settings, self.read_ca_key_file().issue_operator_bundle(settings, name)
         )
         return path
+
+
+def list_referenced_files(settings: ClusterSettings) -> list[str]:
+    paths = (settings.tls.certificate, settings.tls.key, settings.auth.jwks)
+    return [path for path in paths if path and "://" not in path]

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from cluster.backup.keys import encryption
-from cluster.backup.keys.encryption import DecryptionError, decrypt, encrypt
+from cluster.keys import encryption
+from cluster.keys.encryption import DecryptionError, decrypt, encrypt
 from cluster.spool import Spool
 from tests.support.backups import new_keys
 

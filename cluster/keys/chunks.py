@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from cluster.backup.keys.encryption import CHUNK_BYTES, NONCE_BYTES, TAG_BYTES
-from cluster.backup.keys.key_file import BackupKeys
+from cluster.keys.encryption import CHUNK_BYTES, NONCE_BYTES, TAG_BYTES
+from cluster.keys.key_file import BackupKeys
 
 #: A recipient's ephemeral share and wrapped file key.
 _STANZA: Final = re.compile(rb"([A-Za-z0-9+/]{43})\n([A-Za-z0-9+/]{43})")

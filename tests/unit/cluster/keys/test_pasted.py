@@ -6,14 +6,14 @@ import textwrap
 
 import pytest
 
-from cluster.backup.keys.key_file import parse_keys
-from cluster.backup.keys.recovery_key import (
+from cluster.errors import UsageError
+from cluster.keys.key_file import parse_keys
+from cluster.keys.recovery_key import (
     format_recovery_key,
     is_recovery_key,
     recover_identity,
     without_secrets,
 )
-from cluster.errors import UsageError
 from kvnode.topology.ids import fingerprint_secret
 from tests.support.backups import new_keys
 

@@ -7,16 +7,10 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.backup.locations import is_url
 from cluster.backup.same_disk import require_other_disk
-from cluster.commands import units
-from cluster.commands.backup_interval import interval_options
-from cluster.directory import ClusterDirectory
-from cluster.errors import CommandError, UsageError
-from cluster.install import changes, checks, service
-from cluster.install.changes import Change
-from cluster.install.defaults import (
+from cluster.deployment.operator_file import CA_KEY_FILE
+from cluster.deployment.paths import (
     S3_FILE,
     SERVICE_FILE,
     TOKENS_DIRECTORY,
@@ -24,6 +18,10 @@ from cluster.install.defaults import (
     format_variables,
     read_variables,
 )
+from cluster.directory import ClusterDirectory
+from cluster.errors import CommandError, UsageError
+from cluster.install import changes, checks, service, units
+from cluster.install.changes import Change
 from cluster.install.earlier import Served
 from cluster.install.users import service_can_access
 from cluster.local.credentials import authority_file
@@ -66,6 +64,8 @@ class FirstHost:
         served, old, once = self._served, self._old, self._once
         if served.backup is None and (once.is_restore or once.take_over or once.allows_same_disk):
             raise UsageError("this host has no backup. Pass --backup TARGET.")
+        if served.backup is None and served.interval_s:
+            raise UsageError("--interval works only with --backup. Add it, or omit --interval.")
         own = checks.read_own_settings(self.cluster)
         is_started = old is not None and service.is_started()
         checks.check_node(served, own, is_started=is_started)
@@ -192,7 +192,7 @@ class FirstHost:
 
 def _options(served: Served) -> list[str]:
     options = units.serve_options(served.port, served.config, public=served.public)
-    return options + interval_options(served.interval_s, served.backup)
+    return options + ([f"--interval={served.interval_s:g}"] if served.interval_s else [])
 
 
 def _unit(program: Path, served: Served) -> str:

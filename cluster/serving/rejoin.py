@@ -8,12 +8,12 @@ from cluster.backup.restore.refusals import has_several_nodes
 from cluster.backup.restore.start import UNREACHABLE_ADVICE
 from cluster.backup.restore.startup import read_saved_ca_key
 from cluster.backup.storage.backends import Storage
-from cluster.commands.hosts import list_referenced_files
 from cluster.directory import FIRST_NODE, ClusterDirectory
 from cluster.errors import CommandError, UsageError, explain_write_errors
 from cluster.hosts import rejoining
-from cluster.hosts.plan import parse_host_spec
 from cluster.local.foreground import ServeOptions
+from cluster.secure.files import list_referenced_files
+from cluster.secure.plan import parse_host_spec
 from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity
 from kvnode.runtime.paths import exists

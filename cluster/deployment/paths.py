@@ -9,11 +9,15 @@ from typing import Final
 
 from cluster.errors import UsageError
 from kvnode.runtime.paths import exists
+from kvnode.views.pasting import DEFAULT_NODE_FILE_PATH
 
 #: The link that puts the program on the PATH.
 PROGRAM_LINK: Final = Path("/usr/local/bin/stele")
 #: Sets STELE_CLUSTER. It is outside /etc/stele, which belongs to the service on some hosts.
 DEFAULTS_FILE: Final = Path("/etc/default/stele")
+DEFAULT_NODE_FILE: Final = Path(DEFAULT_NODE_FILE_PATH)
+#: The data directory of the systemd service.
+DATA_DIRECTORY: Final = Path("/var/lib/stele")
 S3_FILE: Final = Path("/etc/stele/s3.env")
 #: A timer renews each token file in here.
 TOKENS_DIRECTORY: Final = Path("/etc/stele/tokens")

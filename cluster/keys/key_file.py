@@ -22,8 +22,8 @@ from typing import Final
 
 from pyrage import IdentityError, RecipientError, x25519
 
-from cluster.backup.keys import key_errors, pasted
 from cluster.errors import UsageError
+from cluster.keys import key_errors, pasted
 from kvnode.config.encodings import UnreadableFileError, open_text
 from kvnode.config.ownership import acting_as_owner, has_cluster_file
 from kvnode.config.secret import file_permission_problem

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from cluster.backup.keys.key_file import add_key, read_keys
-from cluster.backup.keys.recovery_key import install_keys, recover_identity, write_recovery_key
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
+from cluster.keys.key_file import add_key, read_keys
+from cluster.keys.recovery_key import install_keys, recover_identity, write_recovery_key
 from kvnode.topology.ids import fingerprint_secret
 from tests.support.backups import new_keys
 

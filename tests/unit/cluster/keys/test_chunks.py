@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from cluster.backup.keys.chunks import decrypt_chunks
-from cluster.backup.keys.encryption import CHUNK_BYTES, TAG_BYTES, encrypt
-from cluster.backup.keys.key_file import parse_keys
+from cluster.keys.chunks import decrypt_chunks
+from cluster.keys.encryption import CHUNK_BYTES, TAG_BYTES, encrypt
+from cluster.keys.key_file import parse_keys
 from tests.support.backups import new_keys
 
 KEYS = new_keys()

@@ -1,0 +1,6 @@
+"""The start of ``stele serve``: creates, restores or rejoins a directory, and becomes its node.
+
+rejoin.py      a start from the backup of several nodes
+host.py        the directory, keys and node on which a restore works
+backup.py      compares the directory with its backup
+"""

@@ -12,12 +12,12 @@ Each entry imports only from those above it, as ``tests/unit/test_architecture.p
     edge/           load balancer configuration
     access_search/  searches access logs
     deployment/     how a cluster is run, and how a command reaches it
-    runner.py       how ``stele serve`` runs a directory, and its systemd service
     directory.py    a cluster's directory
     keys/           the backup key, the recovery key and encryption
     admin/          the client for the admin API
     secure/         the files of a secure cluster
     local/          the processes of a cluster on this machine
+    runners/        start and stop nodes, in each way of running them
     hosts/          changes the members and the credentials of a running cluster
     loading/        documents from files
     backup/         backup, restore and export

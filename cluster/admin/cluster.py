@@ -113,7 +113,7 @@ class Cluster:
             found = discovery.discover(contacts, self._probe) or Roster(tuple(contacts))
             self._roster = replace(found, nodes=tuple(map(self._with_credentials, found.nodes)))
             self._discovered_at_s = time.monotonic()
-            self.var.use_hosts_in_advice(found.nodes)
+            self.var.advice.use_hosts(found.nodes)
         return self._roster
 
     @property

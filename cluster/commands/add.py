@@ -10,8 +10,8 @@ from cluster.admin import jobs
 from cluster.admin.copies import advise_more_copies, raise_replication_factor
 from cluster.commands.hosts import NodesPerHostOption, print_deploy_steps
 from cluster.commands.options import Invocation, WaitOption
+from cluster.deployment.host_file import FIRST_NODE
 from cluster.deployment.operator_file import CA_KEY_FILE
-from cluster.directory import FIRST_NODE
 from cluster.errors import UsageError, translate_keyboard_interrupt
 from cluster.hosts import growth, members
 from cluster.local.preparation import is_running

@@ -178,7 +178,7 @@ class _Reporter:
         if problem == last or self._problem_count >= _PROBLEMS_PER_PERIOD_MAX:
             return last
         self._problem_count += 1
-        print_stderr(f"stele: {self._call.var.add_cluster_option_to_commands(problem)}")
+        print_stderr(f"stele: {self._call.var.advice.rewrite_text(problem)}")
         return problem
 
     def _report_complete_update(self, update: Update) -> None:

@@ -26,7 +26,7 @@ def warn_of_retained_copies(result: CleanUpResult) -> None:
 def describe_risks(call: Invocation, target: str, manifest: Manifest) -> list[str]:
     """Return why a backup may not survive the loss of its cluster, as lines of a run's result."""
     lines = [describe_shared_disk(target, call.var) if target else ""]
-    if release := call.var.helm_release:
+    if release := call.var.advice.helm_release:
         lines.append(advise_on_saving(release))
     elif manifest.secure and not lexists(call.var.recovery_key_file):
         lines.append(
@@ -40,4 +40,4 @@ def warn_if_operator_file_expires(call: Invocation) -> None:
     """Warn on standard error, because nobody may run ``stele doctor`` on a backup host."""
     file = api.operator_file_of(call.cluster.file.node[0])
     if finding := file and file.expiry_finding(time.time()):
-        print_stderr(f"stele: {describe_finding(finding, call.var)}.")
+        print_stderr(f"stele: {describe_finding(finding, call.var.advice)}.")

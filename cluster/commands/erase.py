@@ -223,7 +223,7 @@ def _describe_restored_backup(receipt: Receipt, backup: str, remedy: str) -> str
 
 
 def _run(call: Invocation, erasure: Erasure, timeout_s: float) -> CommandError | None:
-    doctor = call.var.rewrite_command("stele doctor")
+    doctor = call.var.advice.rewrite_command("stele doctor")
     notice = f"stele: waiting for the followed backup; check its lag with {doctor}."
     erasure.on_slow_backup = partial(print_stderr, notice)
     with step_progress_bar(call.console) as report:
@@ -279,7 +279,7 @@ def _present(
     """Return a receipt as JSON and as text."""
     has_tenants = call.cluster.is_secure
     steps = advice.list_pending_steps(receipt, has_tenants, last_step, backup_reminder)
-    pending = [call.var.add_cluster_option_to_commands(step) for step in (*hints, *steps)]
+    pending = [call.var.advice.rewrite_text(step) for step in (*hints, *steps)]
     return (
         output.receipt_as_json(receipt, pending),
         output.format_receipt(receipt, pending, has_tenants),

@@ -319,7 +319,7 @@ def _print_trace_not_found_advice(call: Invocation, result: TracesView, wanted: 
         f"{reason}. Only a sample of requests is traced. To trace one, send a traceparent header:\n"
         f"  curl -H 'traceparent: 00-{trace_id}-{span_id}-01' "
         f"{http_api_url(responder)}/documents/{wanted if is_document else 'ID'}\n"
-        f"  {call.var.rewrite_command(f'stele trace {trace_id}').strip('`')}"
+        f"  {call.var.advice.rewrite_command(f'stele trace {trace_id}').strip('`')}"
     )
 
 

@@ -3,39 +3,26 @@
 ``cluster.install`` has the rules.
 """
 
-import fcntl
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from cluster.backup.locations import parse_target
 from cluster.commands.backup_interval import IntervalOption, check_interval
 from cluster.commands.options import AllowSameDiskOption, Reporter
 from cluster.deployment.paths import (
     DATA_DIRECTORY,
-    DEFAULT_NODE_FILE,
-    DEFAULTS_FILE,
-    PROGRAM_LINK,
-    SERVICE_FILE,
-    UNITS_DIRECTORY,
-    format_variables,
     own_program,
 )
 from cluster.directory import ClusterDirectory
-from cluster.errors import UsageError, explain_write_errors, translate_keyboard_interrupt
-from cluster.install import changes, checks, earlier
+from cluster.errors import explain_write_errors, translate_keyboard_interrupt
+from cluster.install import checks, plan
 from cluster.install.changes import Change
-from cluster.install.earlier import Joined, Served
 from cluster.install.first import FirstHost, Once
-from cluster.install.joined import JoinedHost
 from cluster.local.foreground import PORT_DEFAULT
 from cluster.secure.plan import parse_certificate_names
 from kvnode.config.ports import PORT_MAX
-from kvnode.runtime.paths import exists
 
 
 def install(
@@ -136,73 +123,23 @@ def install(
         "interval_s": interval_s,
     }
     kept = {option: value for option, value in kept.items() if value is not None}
-    with _only_installation():
-        host = _choose_host(program, node_file, kept, once)
+    with plan.only_installation():
+        old = checks.read_earlier_host()
+        host = plan.choose_host(program, old, node_file, kept, once)
         if isinstance(host, FirstHost):
             call.var = ClusterDirectory(host.cluster)
-        for line in checks.check_adoption(host.earlier_unit):
+        for line in checks.check_adoption(old, host.earlier_unit):
             call.warn(
                 f"stele: the new unit replaces {line}. To keep that value, put it into a drop-in "
                 "with `systemctl edit stele`."
             )
-        # The plan checks the backup's location, so it is made first.
-        plan = [*host.plan()]
-        restored = host.restored_directory if isinstance(host, FirstHost) else None
-        steps = [*changes.new_user(restored), *_program_changes(program, host.cluster), *plan]
+        steps = plan.list_changes(program, host)
         result = {"changes": [step.summary for step in steps], "dry_run": dry_run}
         if dry_run:
             call.write(result, _describe_dry_run(steps))
             return
         _apply(call, steps)
     call.write(result | host.result(), f"\n{host.describe()}")
-
-
-def _choose_host(
-    program: Path, node_file: Path | None, kept: dict[str, Any], once: Once
-) -> FirstHost | JoinedHost:
-    """Combine the options with the earlier ones. ``kept`` has fields of ``Served``."""
-    old = earlier.parse_unit(changes.read_text(SERVICE_FILE)) if exists(SERVICE_FILE) else None
-    if node_file or isinstance(old, Joined):
-        if isinstance(old, Served):
-            raise UsageError(
-                f"this host serves {old.directory}, so it cannot run {node_file} too. Install that "
-                "file on its own host."
-            )
-        if kept or any(once):
-            raise UsageError(
-                "a host with a node file gets its settings from that file, and the first host "
-                "keeps the backup. Omit the options."
-            )
-        return JoinedHost(program, old.file if old else DEFAULT_NODE_FILE, node_file)
-    served = old or Served(DATA_DIRECTORY)
-    if "backup" in kept:
-        kept = kept | {"backup": parse_target(kept["backup"], served.directory)}
-    elif old is None:
-        raise UsageError(
-            "no backup given. Pass --backup with a directory on another disk or "
-            "s3://BUCKET/PREFIX, or pass this host's node file."
-        )
-    return FirstHost(program, served._replace(**kept), old, once)
-
-
-@contextmanager
-def _only_installation() -> Iterator[None]:
-    descriptor = os.open(UNITS_DIRECTORY, os.O_RDONLY)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise UsageError("another `stele install` is running. Wait for it.") from None
-        yield
-    finally:
-        os.close(descriptor)
-
-
-def _program_changes(program: Path, cluster: Path) -> Iterator[Change]:
-    """These come first, so that the advice of a failed restore works as printed."""
-    yield from changes.directory(DEFAULTS_FILE.parent)
-    yield from changes.file(DEFAULTS_FILE, format_variables({"STELE_CLUSTER": str(cluster)}))
-    yield from changes.link(PROGRAM_LINK, program)
 
 
 def _describe_dry_run(steps: list[Change]) -> str:

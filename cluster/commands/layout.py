@@ -397,7 +397,7 @@ def _print_layout(
     if view.data_left_to_hand_over:
         call.report(f"{view.node} has yet to hand over {', '.join(view.data_left_to_hand_over)}")
     if view.since_last_progress_s >= LAYOUT_STUCK_AFTER_S:
-        doctor = call.var.rewrite_command("stele doctor")
+        doctor = call.var.advice.rewrite_command("stele doctor")
         stalled_for = format_duration(view.since_last_progress_s)
         print_stderr(f"no progress for {stalled_for}; run {doctor} for the reason")
     for node_view in views:

@@ -175,5 +175,5 @@ class _Output:
                 "counts": recovery.timeline.rows(),
             },
             "period": self.period.as_json(),
-            "warnings": [*map(self.call.var.add_cluster_option_to_commands, self._warnings)],
+            "warnings": [*map(self.call.var.advice.rewrite_text, self._warnings)],
         }

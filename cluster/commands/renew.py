@@ -138,7 +138,7 @@ def _is_any_due(call: Invocation, own: OperatorFile) -> bool:
 def _report_certificates_not_renewed(call: Invocation, own: OperatorFile, reports: Reports) -> None:
     """Name the certificates that ``stele renew`` cannot reach."""
     # The follower of `stele serve` reads the file that was just renewed.
-    if call.var.served_backup is None:
+    if call.var.host.backup is None:
         call.report(
             f"copies of {own.path.name}, such as the backup host's, keep their old certificate; "
             "replace them with the new file"

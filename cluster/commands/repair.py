@@ -1,7 +1,7 @@
 """Commands that repair nodes: replace, repair, drain, trust, and the recovery of databases."""
 
 from collections.abc import Sequence, Set
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
@@ -10,7 +10,6 @@ from cluster.admin.cluster import Cluster, ClusterUnreachable, unreachable_error
 from cluster.admin.jobs import show_progress_until_jobs_end, wait_until_probation_ends
 from cluster.backup.writer.running import now_ms
 from cluster.commands import hosts
-from cluster.commands.nodes import report_readiness, stop_for_restart
 from cluster.commands.options import (
     Invocation,
     NodeArgument,
@@ -20,20 +19,19 @@ from cluster.commands.options import (
 )
 from cluster.commands.privileges import Privilege, needs
 from cluster.commands.status import print_start_or_stop_result
-from cluster.directory import FIRST_NODE, ClusterDirectory, has_database
-from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
-from cluster.local import launch, processes, served
+from cluster.deployment.host_file import FIRST_NODE
+from cluster.directory import ClusterDirectory, has_database
+from cluster.errors import CommandError, UsageError
+from cluster.local import launch, processes
 from cluster.local.restoring import set_database_aside
-from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
-from cluster.local.survey import explain_stuck_startup
+from cluster.local.startup import StartingProcess, initialise_nodes
+from cluster.runners.choice import runner_of
+from cluster.runners.runner import report_readiness
 from kvnode.views import routes
 from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.nodes import AdminJobProgress
 from kvnode.views.pasting import ADVICE_FOR_DATABASE_OF_POD, advice_to_take_back
-
-#: After a recovery, how long nodes may make no progress before their reason is looked for.
-_FIRST_WAIT_S: Final = 5.0
 
 
 @needs(Privilege.SERVICE_CONTROL)
@@ -104,7 +102,7 @@ def replace(
             launch.NO_PROGRESS_TIMEOUT_S if wait else 0.0,
         )
         for finding in group_findings(on_probation):
-            call.report(str(describe_finding(finding, call.var)))
+            call.report(str(describe_finding(finding, call.var.advice)))
         if ready and not on_probation:
             call.report(ready)
     print_start_or_stop_result(call, is_unfinished=bool(unready or (wait and on_probation)))
@@ -112,46 +110,27 @@ def replace(
 
 def _needs_its_backup(call: Invocation) -> bool:
     var = call.var
-    is_served = not var.is_remote and var.served_backup is not None
+    is_served = not var.is_remote and var.host.backup is not None
     return is_served and not has_database(var.node_directory(FIRST_NODE))
 
 
 def _restore_served_node(call: Invocation) -> None:
     """Give the node of ``stele serve`` an empty database, which its next start restores."""
     var = call.var
-    stop_for_restart(call, [FIRST_NODE])
-    with translate_keyboard_interrupt(), var.lock_local_cluster():
+
+    def empty_database() -> None:
         var.node_directory(FIRST_NODE).mkdir(mode=0o700, parents=True, exist_ok=True)
         (node,) = directory.nodes_by_name(var, [FIRST_NODE])
         if aside := set_database_aside(var, node, now_ms()):
             call.report(f"moved the old files of {FIRST_NODE} to {aside}; delete them later")
-    call.report(f"{FIRST_NODE} is restored from {var.served_backup} when it starts")
-    _start_served_node(call)
+        call.report(f"{FIRST_NODE} is restored from {var.host.backup} when it starts")
 
-
-def _recover_first_host(call: Invocation, directories: Sequence[str]) -> None:
-    """Recover the only database that is within reach of a first host."""
-    var, node = call.var, call.cluster.node_named(FIRST_NODE)
-    with translate_keyboard_interrupt(f"run `stele start {FIRST_NODE}` to start the node"):
-        served.stop_service(var, call.console)
-        with var.lock_cluster_files():
-            launch.stop_processes(var, [FIRST_NODE], call.console)
-            initialise_nodes(var, [node], var.node_file(FIRST_NODE), "--take-back")
-    _report_recovery(call, FIRST_NODE, directories)
-    if var.service:
-        served.start_service(var, var.service, call.console)
-    else:
-        call.report(f"start it with `stele start {FIRST_NODE}`")
-    call.report("its peers then rebuild it; if they cannot, `stele doctor` names the next step")
-    print_start_or_stop_result(call, is_unfinished=var.service is None)
-
-
-def _report_recovery(call: Invocation, node: str, directories: Sequence[str]) -> None:
-    call.report(f"{node} has recovered its data; you can delete {', '.join(directories)} later")
+    is_ready = runner_of(call, [FIRST_NODE]).repair([FIRST_NODE], empty_database)
+    print_start_or_stop_result(call, is_unfinished=not is_ready)
 
 
 def _advise_on_remote_databases(var: ClusterDirectory) -> str:
-    if var.helm_release:
+    if var.advice.helm_release:
         return ADVICE_FOR_DATABASE_OF_POD
     advice = advice_to_take_back("NODE", "/var/lib/stele/NODE")
     if var.has_grown:
@@ -162,24 +141,6 @@ def _advise_on_remote_databases(var: ClusterDirectory) -> str:
         f"To recover a node's database, {advice}. Then run `stele trust` if `stele doctor` "
         "suggests it"
     )
-
-
-def _start_served_node(call: Invocation) -> None:
-    """Start a repaired node through its service, or else print how to start it."""
-    if call.var.service is None:
-        call.report("start it with `stele up`")
-        print_start_or_stop_result(call, is_unfinished=True)
-        return
-    unready = launch.start(call.var, [FIRST_NODE], call.console)
-    _report_start(call, unready, explain_stuck_startup(call.cluster) if unready else "")
-
-
-def _report_start(call: Invocation, unready: Sequence[StartingProcess], obstacle: str) -> None:
-    if obstacle:
-        call.report(obstacle)
-    else:
-        report_readiness(call, unready, "the cluster is ready")
-    print_start_or_stop_result(call, is_unfinished=bool(unready))
 
 
 def _reject_loss_of_takes(cluster: Cluster, replaced: Set[str]) -> None:
@@ -340,11 +301,8 @@ def recover_databases(call: Invocation) -> None:
     Older releases replaced a database with an empty one if a power cut had left a write unfinished.
     The old records are merged with the data stored since then, and nothing is deleted.
     """
-    var, console, settings = call.var, call.console, call.cluster.file
-    if var.is_remote:
-        own = [FIRST_NODE] if var.has_grown else []
-    else:
-        own = [node.id for node in settings.node]
+    var = call.var
+    own = [node.id for node in call.cluster.file.node if var.is_home_of(node.id)]
     recoverable = {
         name: directories
         for name in own
@@ -362,29 +320,15 @@ def recover_databases(call: Invocation) -> None:
             "stopping the node would end this container, and this command with it. Stop the "
             "container, and run this command in another one that has its volume."
         )
-    if var.has_grown:
-        _recover_first_host(call, recoverable[FIRST_NODE])
-        return
-    if var.service or any(processes.find(var, name) for name in recoverable):
-        stop_for_restart(call, list(recoverable))
-    with translate_keyboard_interrupt(), var.lock_local_cluster():
-        for node in directory.nodes_by_name(var, list(recoverable)):
-            initialise_nodes(var, [node], var.cluster_file, "--take-back")
-        for name, directories in recoverable.items():
-            _report_recovery(call, name, directories)
-    if var.service or var.served_backup:
-        _start_served_node(call)
-        return
-    with translate_keyboard_interrupt(), var.lock_local_cluster():
-        stopped = [
-            name
-            for name in launch.process_names_to_run(settings, console)
-            if not processes.find(var, name)
-        ]
-        with launch.start_with_rollback(var, stopped, console) as starting:
-            # The nodes keep running if they wait for each other, because `stele trust` needs that.
-            for timeout_s in (_FIRST_WAIT_S, launch.NO_PROGRESS_TIMEOUT_S):
-                unready = wait_until_ready(starting, timeout_s, console, extend_on_progress=True)
-                if obstacle := explain_stuck_startup(call.cluster) if unready else "":
-                    break
-    _report_start(call, unready, obstacle)
+
+    def take_back() -> None:
+        for node in directory.nodes_by_name(var, names):
+            initialise_nodes(var, [node], var.settings_file_of(node.id), "--take-back")
+            old = ", ".join(recoverable[node.id])
+            call.report(f"{node.id} has recovered its data; you can delete {old} later")
+
+    names = [*recoverable]
+    is_ready = runner_of(call, names).repair(names, take_back)
+    if not is_ready:
+        call.report("if it does not become ready, `stele doctor` names the next step")
+    print_start_or_stop_result(call, is_unfinished=not is_ready)

@@ -230,7 +230,7 @@ def _describe_lagging(
             advice = "run this command also where its node file is, or copy that file here"
         else:
             advice = describe_finding(
-                left_behind_finding(call.var, nodes[name], file), call.var
+                left_behind_finding(call.var, nodes[name], file), call.var.advice
             ).advice
             if name not in skipped and progress.phase != "complete":
                 advice = f"if it is down, run `stele start {name}`; otherwise {advice}"
@@ -277,5 +277,5 @@ def _describe_old_tokens(call: Invocation, progress: Progress) -> Iterator[Print
         else f"stele token new {token_arguments(use)}"
         for use in progress.old_tokens
     ):
-        yield "  " + call.var.rewrite_command(command).strip("`")
+        yield "  " + call.var.advice.rewrite_command(command).strip("`")
     yield "\nA token that you did not issue may be a thief's. Run `stele token revoke NAME` for it."

@@ -8,7 +8,6 @@ from typing import Annotated, Final, NamedTuple
 import typer
 from rich.text import Text
 
-from cluster import runner
 from cluster.admin import api
 from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.backup.same_disk import is_known_to_share_disk
@@ -159,7 +158,7 @@ def check_cluster_health(
     if nodes is None:
         extra_findings = [*_findings_of_full_check(cluster, views)] if full else []
         findings = survey.collect_findings(cluster, views, edge, extra_findings)
-        if call.var.helm_release and _lacks_backup(views):
+        if call.var.advice.helm_release and _lacks_backup(views):
             findings = [finding for finding in findings if finding.code != "no-backup"]
             findings.append(make_finding("no-backup", "documents", kind="chart"))
         return HealthSnapshot(views, edge, findings)
@@ -191,7 +190,7 @@ def _findings_of_full_check(cluster: Cluster, views: Sequence[NodeView]) -> Iter
     if cluster.is_secure:
         unresponsive = [view.node for view in views if not view.status]
         yield from credentials_findings(cluster, responding, unresponsive)
-        target = runner.find_backup(runner.read_serve_options(var.root) or ())
+        target = var.host.backup
         if target and is_known_to_share_disk(target, var):
             yield make_finding("backup-same-disk", target, arguments=shlex.quote(target))
     with suppress(FileNotFoundError, NotADirectoryError):
@@ -247,11 +246,11 @@ def format_status(
     if not var.is_remote and all(view.state is NodeState.DOWN for view in views):
         return [
             *output,
-            f"\nno node is running; start the cluster with {var.rewrite_command('stele up')}",
+            var.advice.rewrite_text("\nno node is running; start the cluster with `stele up`"),
         ]
     ready = sum(view.state is NodeState.READY for view in views)
     count = sum(view.state is not NodeState.NOT_MEMBER for view in views)
-    doctor = f"; run {var.rewrite_command('stele doctor')} for advice" * (
+    doctor = f"; run {var.advice.rewrite_command('stele doctor')} for advice" * (
         snapshot.state is not ClusterHealth.OK
     )
     total = format_count(count, "node is", "nodes are")
@@ -263,7 +262,9 @@ def format_status(
         # A node on probation is listed as ready, but it is not yet safe to stop another node.
         if finding.severity is not Severity.NOTE or finding.code == "probation"
     )
-    output += [str(describe_finding(finding, var)) for finding in problems[:_SHOWN_FINDINGS_MAX]]
+    output += [
+        str(describe_finding(finding, var.advice)) for finding in problems[:_SHOWN_FINDINGS_MAX]
+    ]
     if len(problems) > _SHOWN_FINDINGS_MAX:
         output.append(f"and {format_count(len(problems) - _SHOWN_FINDINGS_MAX, 'more problem')}")
     output += _format_backup_lag(snapshot)
@@ -421,14 +422,14 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
         "all_nodes": not snapshot.is_subset,
         "followed_backup": snapshot.followed_backup,
         "node_keys": snapshot.key_usage,
-        "findings": findings_json(snapshot.findings, var),
+        "findings": findings_json(snapshot.findings, var.advice),
     }
 
 
 def _format_symptom_and_advice(var: ClusterDirectory, trouble: Finding | None) -> str:
     if trouble is None:
         return ""
-    description = describe_finding(trouble, var)
+    description = describe_finding(trouble, var.advice)
     return (
         f"{description.symptom}; {description.advice}"
         if description.advice
@@ -457,9 +458,9 @@ def show_doctor(
         if not show_all:
             has_all_nodes = all(view.status for view in snapshot.node_statuses)
             shown = omit_seen_notes(call.cluster, findings, has_all_nodes=has_all_nodes)
-        print_findings(shown, call.var, call.console)
+        print_findings(shown, call.var.advice, call.console)
     has_problems = any(finding.severity is not Severity.NOTE for finding in findings)
-    result: dict[str, object] = {"findings": findings_json(findings, call.var)}
+    result: dict[str, object] = {"findings": findings_json(findings, call.var.advice)}
     if snapshot.followed_backup:
         result["followed_backup"] = snapshot.followed_backup
     call.print_final_result(result, exit_code=has_problems)

@@ -7,13 +7,15 @@ import typer
 
 from cluster.commands.backup_interval import IntervalOption, interval_options
 from cluster.commands.options import Reporter
+from cluster.deployment.host_file import HostFile, Supervisor
 from cluster.deployment.paths import DATA_DIRECTORY, DEFAULT_NODE_FILE, own_program
 from cluster.errors import UsageError
 from cluster.install.units import (
     FOLLOWER_OPERATOR_FILE,
+    describe_joined,
+    describe_service,
     follower_unit_text,
     nodes_unit_text,
-    serve_options,
     serve_unit_text,
     visible_path,
 )
@@ -73,21 +75,29 @@ def unit(
     For a backup in S3, the unit reads the AWS_* variables from /etc/stele/s3.env.
     """
     program = str(own_program())
-    options = serve_options(port, config, public=public)
     interval = interval_options(interval_s, backup)
-    options += [f"--ca-key={visible_path(ca_key)}"] if ca_key else []
+    restoring = [f"--ca-key={visible_path(ca_key)}"] if ca_key else []
+    serving = {"--port": port, "--public": public, "--config": config, "--ca-key": ca_key}
     if ca_key and backup is None:
         raise UsageError("--ca-key works only with --backup. Add --backup TARGET, or omit it.")
     if directory is not None:
         if file is not None:
             raise UsageError(f"--serve needs no node file. Omit {file}.")
-        text = serve_unit_text(program, visible_path(directory), backup, options + interval)
-    elif options:
-        raise UsageError(f"{options[0]} works only with --serve. Add --serve DIR, or omit it.")
+        host = HostFile(
+            supervisor=Supervisor.SYSTEMD,
+            port=port,
+            public=public,
+            config=config,
+            backup=backup,
+            interval_s=interval_s,
+        )
+        text = serve_unit_text(program, describe_service(visible_path(directory), host), *restoring)
+    elif option := next(filter(serving.get, serving), ""):
+        raise UsageError(f"{option} works only with --serve. Add --serve DIR, or omit it.")
     elif backup is not None:
         text = follower_unit_text(
             program, backup, visible_path(file or FOLLOWER_OPERATOR_FILE), interval
         )
     else:
-        text = nodes_unit_text(program, file or DEFAULT_NODE_FILE)
+        text = nodes_unit_text(program, describe_joined(file or DEFAULT_NODE_FILE))
     call.write({"unit": text}, text)

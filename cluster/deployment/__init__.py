@@ -1,6 +1,11 @@
 """Describes how a cluster is run, and how a command reaches it.
 
 paths.py          the paths of an installed host, and the defaults that they give every command
+host_file.py      what was chosen for a host, and who runs it
+migration.py      derives that from the unit or the arguments of an earlier release
+host_store.py     reads and writes host files
+systemd.py        controls the service
+advice.py         adapts suggested commands to the way in which a cluster is run
 operator_file.py  checks the certificate in an operator's file
 access.py         attaches that file's credentials to the settings of the nodes
 """

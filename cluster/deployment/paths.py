@@ -19,10 +19,15 @@ DEFAULT_NODE_FILE: Final = Path(DEFAULT_NODE_FILE_PATH)
 #: The data directory of the systemd service.
 DATA_DIRECTORY: Final = Path("/var/lib/stele")
 S3_FILE: Final = Path("/etc/stele/s3.env")
+#: See ``cluster.deployment.host_store``.
+HOST_FILE: Final = Path("/etc/stele/host.json")
 #: A timer renews each token file in here.
 TOKENS_DIRECTORY: Final = Path("/etc/stele/tokens")
 UNITS_DIRECTORY: Final = Path("/etc/systemd/system")
 SERVICE_FILE: Final = UNITS_DIRECTORY / "stele.service"
+SERVICE_USER: Final = "stele"
+#: Exists if systemd runs this machine; see sd_booted(3).
+SYSTEMD_DIRECTORY: Final = Path("/run/systemd/system")
 #: In the data directory. It exists if the last nightly check has failed.
 FAILED_CHECK_FILE: Final = Path("run/check-failed")
 

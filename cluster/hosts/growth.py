@@ -29,13 +29,15 @@ from msgspec.structs import replace
 
 from cluster.admin import api, jobs
 from cluster.admin.cluster import Cluster
-from cluster.directory import FIRST_NODE, ClusterDirectory
+from cluster.deployment.host_file import FIRST_NODE
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
-from cluster.hosts import addresses, restart
+from cluster.hosts import addresses
 from cluster.local import first_host, foreground, processes
 from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
 from cluster.planner import SINGLE_NODE_BALLAST_BYTES
+from cluster.runners import self_restart
 from cluster.secure.files import ClusterFiles
 from cluster.secure.plan import Host, HostSpec, plan_new_host
 from cluster.terminal import Report
@@ -163,7 +165,7 @@ def open_to_peers(cluster: Cluster, growth: Growth, output: Report) -> None:
         first_host.convert(var)
         files.write_node_file(settings, growth.first, growth.names)
     output.report(f"restarting {node.id}, so that other hosts reach it at {node.host}")
-    restart.restart_node(cluster, reachable)
+    self_restart.restart_node(cluster, reachable)
     if isinstance(error := cluster.try_send(node, routes.CLOCK()), api.NoResponse):
         raise CommandError(
             f"{node.id} serves, but not at {node.host} ({error}). Open its ports, or add "

@@ -26,7 +26,8 @@ from rich.console import Console
 from cluster.admin import discovery, jobs
 from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.admin.jobs import fetch_current_layout, fetch_layout_views, newest_layout_view
-from cluster.directory import FIRST_NODE, ClusterDirectory, has_database
+from cluster.deployment.host_file import FIRST_NODE
+from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.local import balancer, launch, processes, startup
 from cluster.local.preparation import check_not_started_elsewhere, is_running

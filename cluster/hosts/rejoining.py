@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from cluster.admin import api, jobs
 from cluster.admin.cluster import Cluster, map_in_threads
-from cluster.directory import FIRST_NODE, ClusterDirectory
+from cluster.deployment.host_file import FIRST_NODE
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.hosts import addresses
 from cluster.hosts.rotation_status import fetch_presented_certificate

@@ -127,7 +127,7 @@ def expiring_operator_file_findings(own: OperatorFile, reports: Reports) -> Iter
 def installed_token_files(var: ClusterDirectory) -> dict[str, str]:
     """Return the files that the timer of this cluster's service renews, quoted, by their name."""
     with suppress(OSError):
-        if var.service:
+        if var.host.is_service:
             return {file.name: quote_path(file) for file in TOKENS_DIRECTORY.iterdir()}
     return {}
 
@@ -197,7 +197,7 @@ def left_behind_finding(var: ClusterDirectory, node: NodeSettings, file: Path) -
     return make_finding(
         "rotation-missed",
         node.id,
-        kind="copy" if var.is_remote and not var.helm_release else "restart",
+        kind="copy" if var.is_remote and not var.advice.helm_release else "restart",
         host=node.host,
         file=str(file),
     )
@@ -225,7 +225,7 @@ def credentials_findings(
         return
     step = repeatable_step(stage)
     # The chart's controller does not repeat a forced step, but a new pod gets the current file.
-    node_kind = "restart" if cluster.var.helm_release else "node"
+    node_kind = "restart" if cluster.var.advice.helm_release else "node"
     for name, reason in find_lagging(reports, own.stage, own.authority).items():
         kind = "service" if name.startswith(service_name("")) else node_kind
         severity = None if stage.is_rotating else Severity.CRITICAL

@@ -17,10 +17,10 @@ from cluster.backup.format.manifest import MANIFEST_FILE, read_manifest
 from cluster.backup.locations import storage_at
 from cluster.backup.restore import takeover
 from cluster.backup.restore.refusals import describe_earlier_refusal
+from cluster.deployment.paths import SERVICE_USER
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.install.users import (
-    SERVICE_USER,
     acting_as_owner_of,
     choose_uid,
     find_service_user,

@@ -10,13 +10,19 @@ from cluster.backup.format.manifest import Manifest, read_manifest
 from cluster.backup.locations import is_url, storage_at
 from cluster.backup.restore import startup
 from cluster.backup.storage.backends import Storage
-from cluster.deployment.paths import PROGRAM_LINK, SERVICE_FILE, own_program
+from cluster.deployment import host_store, migration
+from cluster.deployment.host_file import HostFile
+from cluster.deployment.paths import (
+    PROGRAM_LINK,
+    SERVICE_FILE,
+    SERVICE_USER,
+    SYSTEMD_DIRECTORY,
+    own_program,
+)
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError, explain_write_errors
-from cluster.install import earlier
 from cluster.install.changes import find_program, read_text
-from cluster.install.earlier import Served
-from cluster.install.users import SERVICE_USER, acting_as_owner_of, service_can_access
+from cluster.install.users import acting_as_owner_of, service_can_access
 from cluster.keys.key_file import read_keys
 from cluster.local.foreground import PORT_DEFAULT
 from cluster.local.processes import check_ports_free
@@ -35,14 +41,12 @@ _PACKAGE_BY_PROGRAM: Final = {
     "useradd": "passwd",
     "mountpoint": "util-linux",
 }
-#: The test of sd_booted(3).
-_SYSTEMD_RUNS: Final = Path("/run/systemd/system")
 
 
 def check_host() -> None:
     if os.geteuid():
         raise UsageError("only root can install the service. Run this command with sudo.")
-    if not is_dir(_SYSTEMD_RUNS):
+    if not is_dir(SYSTEMD_DIRECTORY):
         raise UsageError(
             "systemd does not run on this host. To use another supervisor, see "
             "docs/reference/installation.md."
@@ -59,26 +63,46 @@ def check_host() -> None:
             )
 
 
-def check_adoption(printed_unit: str) -> list[str]:
+def read_earlier_host() -> HostFile | None:
+    """Return what an earlier installation has set up, if there is one."""
+    if not exists(SERVICE_FILE):
+        return None
+    unit = read_text(SERVICE_FILE)
+    if host := host_store.read_installed(unit):
+        return host
+    try:
+        host, obstacle = migration.read_unit(unit)
+    except ValueError as error:
+        obstacle = str(error)
+    if obstacle:
+        raise UsageError(
+            f"cannot adopt {SERVICE_FILE}, because {obstacle}. Change that, or keep managing this "
+            "host with `stele unit`."
+        )
+    return host
+
+
+def check_adoption(old: HostFile | None, printed_unit: str) -> list[str]:
     """Reject an earlier installation that has additions which this one would undo.
 
     ``printed_unit`` is this release's unit for the earlier options. Returns the settings of the
     earlier unit that have other values.
     """
     old_unit = read_text(SERVICE_FILE)
-    edits = earlier.find_edits(old_unit, printed_unit)
+    is_unedited = host_store.read_installed(old_unit) is not None
+    edits = migration.find_edits("" if is_unedited else old_unit, printed_unit)
     if edits.added:
         raise UsageError(
             f"{SERVICE_FILE} would lose {', '.join(edits.added)}. Move that into a drop-in with "
             "`systemctl edit stele`."
         )
     for drop_in in files_like(SERVICE_FILE.with_suffix(".service.d"), "*.conf"):
-        if earlier.overrides_command(read_text(drop_in)):
+        if migration.overrides_command(read_text(drop_in)):
             raise UsageError(
                 f"{drop_in} replaces the service's command or user. Remove that, and pass its "
                 "options to this command."
             )
-    for mount in earlier.required_mounts(old_unit):
+    for mount in old.disks if old else ():
         if not is_mount(mount):
             raise UsageError(f"the service needs a disk at {mount}, but there is none. Mount it.")
     is_other_file = is_file(PROGRAM_LINK) and not is_symlink(PROGRAM_LINK)
@@ -97,7 +121,7 @@ def read_own_settings(directory: Path) -> ClusterSettings | None:
         return read_cluster_file(var.cluster_file) if var.has_cluster() else None
 
 
-def check_node(served: Served, own: ClusterSettings | None, *, is_started: bool) -> None:
+def check_node(served: HostFile, own: ClusterSettings | None, *, is_started: bool) -> None:
     """Check the settings and the ports of ``stele serve``."""
     if served.config and exists(served.config) and not service_can_access(served.config, os.R_OK):
         raise UsageError(
@@ -124,10 +148,11 @@ def check_node(served: Served, own: ClusterSettings | None, *, is_started: bool)
 
 
 def check_backup(
-    served: Served, own: ClusterSettings | None, key_file: Path | None, ca_key_file: Path | None
+    served: HostFile, own: ClusterSettings | None, key_file: Path | None, ca_key_file: Path | None
 ) -> Manifest | None:
     """Check that the target can be reached, and fits the keys. Returns its manifest, if any."""
     assert served.backup is not None
+    assert served.directory is not None
     var = ClusterDirectory(served.directory)
     if key_file:
         keys = read_keys(key_file)

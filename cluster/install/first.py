@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from cluster.backup.locations import is_url
 from cluster.backup.same_disk import require_other_disk
+from cluster.deployment.host_file import HostFile
 from cluster.deployment.operator_file import CA_KEY_FILE
 from cluster.deployment.paths import (
     S3_FILE,
@@ -22,7 +23,6 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.install import changes, checks, service, units
 from cluster.install.changes import Change
-from cluster.install.earlier import Served
 from cluster.install.users import service_can_access
 from cluster.local.credentials import authority_file
 from kvnode.runtime.paths import exists
@@ -31,7 +31,7 @@ from kvnode.views.nodes import AWAITING_FOLLOWER_REASON
 
 
 class Once(NamedTuple):
-    """The options that act once, and are not kept in the unit."""
+    """The options that act once, and are not kept in the host file."""
 
     names: list[str]
     key_file: Path | None
@@ -47,12 +47,13 @@ class Once(NamedTuple):
 
 
 class FirstHost:
-    """The installation of ``served``, on a host whose unit has the options ``old``."""
+    """The installation of ``served``, on a host that was installed as ``old``."""
 
-    def __init__(self, program: Path, served: Served, old: Served | None, once: Once) -> None:
+    def __init__(self, program: Path, served: HostFile, old: HostFile | None, once: Once) -> None:
         self._program, self._served, self._old, self._once = program, served, old, once
+        assert served.directory is not None
         self.cluster = served.directory
-        self._unit, self.earlier_unit = _unit(program, served), _unit(program, old or served)
+        self.earlier_unit = units.serve_unit_text(str(program), old or served)
 
     @property
     def restored_directory(self) -> Path | None:
@@ -92,7 +93,7 @@ class FirstHost:
             yield Change(summary, partial(self._prepare, is_started=is_started))
         yield from self._start()
 
-    def _require_take_over(self, old: Served, *, is_moved_copy: bool) -> None:
+    def _require_take_over(self, old: HostFile, *, is_moved_copy: bool) -> None:
         if not (is_moved_copy or self._once.take_over):
             raise UsageError(
                 f"this host's backup is {old.backup}. To replace it with a new one in "
@@ -101,9 +102,8 @@ class FirstHost:
 
     def _prepare(self, *, is_started: bool) -> None:
         once = self._once
-        values = {"--backup": self._served.backup, "--advertise": once.advertise}
-        words = ["serve", str(self.cluster), "--secure", "--prepare-only", *_options(self._served)]
-        words += [f"{option}={value}" for option, value in values.items() if value]
+        words = ["serve", str(self.cluster), "--prepare-only", *self._served.serve_options()]
+        words += [f"--advertise={once.advertise}"] * bool(once.advertise)
         words += ["--alone"] * once.alone + ["--allow-same-disk"] * once.allows_same_disk
         files = {"--backup-key": once.key_file, "--ca-key": once.ca_key_file}
         keys = {option: file for option, file in files.items() if file}
@@ -122,7 +122,9 @@ class FirstHost:
         for name, text in timers.items():
             yield from changes.file(UNITS_DIRECTORY / name, text)
         start = service.Start()
-        yield from start.with_unit(self._unit)
+        yield from start.with_unit(
+            self._served, units.serve_unit_text(str(self._program), self._served)
+        )
 
         def wait_until_ready() -> None:
             nodes = [service.served_node(self.cluster)]
@@ -188,15 +190,6 @@ class FirstHost:
                 "\n\nThe old tokens are valid, but are renewed only if you copy their files there."
             )
         return text
-
-
-def _options(served: Served) -> list[str]:
-    options = units.serve_options(served.port, served.config, public=served.public)
-    return options + ([f"--interval={served.interval_s:g}"] if served.interval_s else [])
-
-
-def _unit(program: Path, served: Served) -> str:
-    return units.serve_unit_text(str(program), served.directory, served.backup, _options(served))
 
 
 def _s3_credentials() -> Iterator[Change]:

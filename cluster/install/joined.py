@@ -7,12 +7,12 @@ from functools import partial
 from pathlib import Path
 
 from cluster.admin import api
-from cluster.deployment.paths import DATA_DIRECTORY, SERVICE_FILE
+from cluster.deployment.paths import DATA_DIRECTORY, SERVICE_FILE, SERVICE_USER
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import UsageError
 from cluster.install import changes, service, units
 from cluster.install.changes import Change
-from cluster.install.users import SERVICE_USER, acting_as_owner_of
+from cluster.install.users import acting_as_owner_of
 from cluster.local.processes import check_ports_free
 from cluster.local.supervisor import read_node_file
 from kvnode.config.key_list import credential_source, key_list_path
@@ -33,7 +33,8 @@ class JoinedHost:
         self.cluster = file
         with nullcontext() if given else acting_as_owner_of(file.parent):
             self._settings, self._bundle = read_node_file(given or file)
-            self._unit = units.nodes_unit_text(str(program), file, given)
+            self._host = units.describe_joined(file)
+            self._unit = units.nodes_unit_text(str(program), self._host, given)
         self.earlier_unit = self._unit
         self._names = [own.name for own in self._bundle.credentials]
         listening = {own.name: own.listen for own in self._bundle.credentials}
@@ -58,7 +59,7 @@ class JoinedHost:
             check_ports_free(node_ports(self._nodes), f"install {self._names[0]} on its own host")
         yield from self._key_lists()
         start = service.Start()
-        yield from start.with_unit(self._unit)
+        yield from start.with_unit(self._host, self._unit)
 
         def probe() -> str:
             reason = service.unready_reason(self._nodes)

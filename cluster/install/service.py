@@ -6,12 +6,15 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from cluster.admin import api
 from cluster.admin.cluster import Cluster
-from cluster.deployment.paths import SERVICE_FILE
+from cluster.deployment import host_store
+from cluster.deployment.host_file import HostFile
+from cluster.deployment.paths import HOST_FILE, SERVICE_FILE
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.install import changes
@@ -109,8 +112,11 @@ class Start:
     def __init__(self) -> None:
         self._process, self._started_s = "", 0.0
 
-    def with_unit(self, unit: str) -> Iterator[Change]:
+    def with_unit(self, host: HostFile, unit: str) -> Iterator[Change]:
         """Yield the changes that make the service run with this unit, now and after a reboot."""
+        # Its directory may be the service's, so root does not read the present file for a diff.
+        if host_store.read_installed(unit) != (installed := host_store.with_unit(host, unit)):
+            yield Change(f"write {HOST_FILE}", partial(host_store.install, installed))
         if changes.read_text(SERVICE_FILE) != unit:
             yield from changes.copy_of(SERVICE_FILE)
             yield from changes.file(SERVICE_FILE, unit)

@@ -12,7 +12,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from cluster.backup.locations import is_url, parse_target
+from cluster.deployment.host_file import HostFile, Supervisor
 from cluster.deployment.paths import (
     DATA_DIRECTORY,
     DEFAULT_NODE_FILE,
@@ -50,13 +53,8 @@ WantedBy=timers.target
 """
 
 
-def serve_options(port: int | None, config: Path | None, *, public: bool) -> list[str]:
-    options = [f"--port={port}"] * bool(port) + ["--public"] * public
-    return options + ([f"--config={visible_path(config)}"] if config else [])
-
-
-def nodes_unit_text(program: str, file: Path, source: Path | None = None) -> str:
-    """Return this host's unit for a node file, which may not have been copied from ``source``."""
+def describe_joined(file: Path) -> HostFile:
+    """Return the file of a service that runs a node file on this machine. Raises UsageError."""
     if not file.is_absolute() or file.parent.name != DEFAULT_NODE_FILE.parent.name:
         raise UsageError(
             f"{file} must be an absolute path in a directory named stele, such as "
@@ -66,8 +64,17 @@ def nodes_unit_text(program: str, file: Path, source: Path | None = None) -> str
     if " " in str(file):
         # systemd lists such a path like two, so nobody could audit what root hands over.
         raise UsageError(f"{file} has a space. Choose another path, such as {DEFAULT_NODE_FILE}.")
-    disks = [*filter(is_mount, (DATA_DIRECTORY, *_listable_entries(DATA_DIRECTORY)))]
-    return systemd_unit_text(program, file, disks, _credential_sources(source or file))
+    disks = filter(is_mount, (DATA_DIRECTORY, *_listable_entries(DATA_DIRECTORY)))
+    return HostFile(
+        supervisor=Supervisor.SYSTEMD, directory=DATA_DIRECTORY, node_file=file, disks=tuple(disks)
+    )
+
+
+def nodes_unit_text(program: str, host: HostFile, source: Path | None = None) -> str:
+    """Return the unit for a node file, which may not have been copied from ``source`` yet."""
+    assert host.node_file is not None
+    credentials = _credential_sources(source or host.node_file)
+    return systemd_unit_text(program, host.node_file, host.disks, credentials)
 
 
 def _listable_entries(directory: Path) -> list[Path]:
@@ -128,18 +135,29 @@ def _credential(source: Path) -> str:
     return f"{source.name}:{source}"
 
 
-def serve_unit_text(
-    program: str, directory: Path, backup: str | None, options: Sequence[str] = ()
-) -> str:
-    """Return the unit that runs ``stele serve`` with further ``options``."""
-    command = [program, "serve", str(directory), "--secure", "--no-token", *options]
-    access = _access_to_data(directory)
-    if disks := list(filter(is_mount, (directory, *directory.parents[:-1]))):
+def describe_service(directory: Path, host: HostFile) -> HostFile:
+    """Complete the file of a service that serves a directory on this machine. Raises UsageError."""
+    disks = [*filter(is_mount, (directory, *directory.parents[:-1]))]
+    return replace(
+        host,
+        directory=directory,
+        config=host.config and visible_path(host.config),
+        backup=None if host.backup is None else parse_target(host.backup, directory),
+        disks=tuple(disks[:1]),
+    )
+
+
+def serve_unit_text(program: str, host: HostFile, *options: str) -> str:
+    """Return the unit that runs ``stele serve``, with further ``options``."""
+    assert host.directory is not None
+    command = [program, "serve", str(host.directory), *host.serve_options(), *options]
+    access = _access_to_data(host.directory)
+    for disk in host.disks:
         access += ["# Without its data disk, the node would be restored onto the system disk."]
-        access += [f"ExecStartPre=+mountpoint {_quote_command([str(disks[0])])}"]
-    target = None if backup is None else parse_target(backup, directory)
-    command += ["--backup", target] if target else []
-    return _fill_template("stele-serve.service", access, target, command=_quote_command(command))
+        access += [f"ExecStartPre=+mountpoint {_quote_command([str(disk)])}"]
+    return _fill_template(
+        "stele-serve.service", access, host.backup, command=_quote_command(command)
+    )
 
 
 def follower_unit_text(

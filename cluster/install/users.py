@@ -6,9 +6,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
+from cluster.deployment.paths import SERVICE_USER
 from kvnode.config.ownership import Owner, acting_as
 
-SERVICE_USER: Final = "stele"
 #: Far from both ends of the system range, where useradd and adduser allocate ids.
 DEFAULT_UID: Final = 753
 #: Until the service's user exists, this one has the same rights.

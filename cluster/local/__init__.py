@@ -4,7 +4,6 @@
     foreground.py   turns ``stele serve`` into the only node of a cluster
     restoring.py    runs that node without clients while its backup is restored
     first_host.py   starts that node once it has peers
-    served.py       starts and stops that node for other commands, through its service
     writer_id.py    the id by which that backup knows the directory
     refused_backup.py  the backup on which a start has met a live host
     preparation.py  creates a cluster, and checks that its nodes can start

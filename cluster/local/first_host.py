@@ -7,7 +7,8 @@ Rules
 3. An empty disk is never a new cluster. The node serves nothing until its peers have rebuilt it.
 """
 
-from cluster.directory import FIRST_NODE, ClusterDirectory, has_database
+from cluster.deployment.host_file import FIRST_NODE
+from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import UsageError
 from cluster.local import foreground, startup
 from cluster.local.foreground import ServeOptions

@@ -241,7 +241,7 @@ def _disk_findings(cluster: Cluster, views: Sequence[NodeView]) -> Iterator[Find
         finding = make_finding(
             "no-databases", *lost, directory=directories, root=quote_path(var.root)
         )
-        kind = {"kind": "backup"} if var.served_backup else {}
+        kind = {"kind": "backup"} if var.host.backup else {}
         yield replace(finding, values=finding.values | kind)
     else:
         yield from (make_finding("no-database", name, directory=at) for name, at in lost.items())
@@ -249,7 +249,7 @@ def _disk_findings(cluster: Cluster, views: Sequence[NodeView]) -> Iterator[Find
     damaged = [view for view in own if processes.has_unrecovered_database(var, view.node.id)]
     # If that many replicas have started over, no peer may have had some of their documents.
     copies = min(cluster.file.replication.copies, len(cluster.file.node))
-    may_be_last = len(damaged) >= copies and not var.served_backup
+    may_be_last = len(damaged) >= copies and not var.host.backup
     for view in own:
         name = view.node.id
         recoverable = processes.recoverable_damaged_databases(var, name)
@@ -304,7 +304,7 @@ def check_databases_exist(cluster: Cluster, names: Sequence[str]) -> None:
 def _first_finding_message(var: ClusterDirectory, findings: Iterable[Finding], code: str) -> str:
     return next(
         (
-            str(describe_finding(finding, var))
+            str(describe_finding(finding, var.advice))
             for finding in findings
             if finding.code.startswith(code)
         ),

@@ -1,6 +1,8 @@
 """The option ``--backup`` of ``stele serve``: runs ``cluster.backup.restore.start``."""
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from cluster.backup.restore.completeness import describe_completeness, warn_if_incomplete
@@ -106,3 +108,20 @@ def _read_given_keys(var: ClusterDirectory, key_file: Path | None) -> BackupKeys
     if keys.exposure:
         print_stderr(f"stele: {keys.exposure}")
     return keys
+
+
+@contextmanager
+def explaining_options_of_service(var: ClusterDirectory) -> Iterator[None]:
+    """If the service's start is refused, add how it gets an option that the refusal advises."""
+    try:
+        yield
+    except CommandError as error:
+        # systemd sets this variable for the processes of a service.
+        if var.host.is_service and "INVOCATION_ID" in os.environ:
+            error.args = (
+                f"{error}\nThe service keeps trying with the options in its unit. To add an option "
+                f"once, run `stele down`, then `{var.advice.serve_command()} --prepare-only` with "
+                "that option, and then `stele up`. To change the backup, run `stele install "
+                "--backup TARGET --take-over`.",
+            )
+        raise

@@ -8,7 +8,8 @@ from cluster.backup.restore.refusals import has_several_nodes
 from cluster.backup.restore.start import UNREACHABLE_ADVICE
 from cluster.backup.restore.startup import read_saved_ca_key
 from cluster.backup.storage.backends import Storage
-from cluster.directory import FIRST_NODE, ClusterDirectory
+from cluster.deployment.host_file import FIRST_NODE
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError, explain_write_errors
 from cluster.hosts import rejoining
 from cluster.local.foreground import ServeOptions

@@ -34,7 +34,9 @@ def _run_scenario(name: str, *, keep: bool) -> bool:
     finally:
         if keep and finished:
             stage.release_ports()
-            print_raw(f"the cluster is still running: {stage.var.rewrite_command('stele status')}")
+            print_raw(
+                f"the cluster is still running: {stage.var.advice.rewrite_command('stele status')}"
+            )
         else:
             stage.close()
         if not (failure or (keep and finished)):

@@ -214,7 +214,7 @@ def test_failed_verification_advises_healing_in_the_tools_pod(stele, monkeypatch
 def test_followers_refusal_names_the_value_that_passes_its_option():
     with pytest.raises(lineage.FollowingRefused) as refused:
         lineage.check_is_followed(storage_at("new"), None, {"id"})
-    text = Invocation(Path("operator.stele")).var.add_cluster_option_to_commands(str(refused.value))
+    text = Invocation(Path("operator.stele")).var.advice.rewrite_text(str(refused.value))
     assert text.endswith("set the value backup.takeOver.")
 
 

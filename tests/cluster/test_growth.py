@@ -21,9 +21,10 @@ from cluster.admin import jobs
 from cluster.admin.cluster import Cluster
 from cluster.backup.restore import takeover
 from cluster.directory import ClusterDirectory
-from cluster.hosts import members, restart
+from cluster.hosts import members
 from cluster.local import first_host
 from cluster.local.preparation import is_running
+from cluster.runners import self_restart
 from cluster.secure.files import ClusterFiles
 from kvnode.security.authority import certificate_hosts, expires_at_s
 from scripts.stage.certificates import backdate
@@ -158,7 +159,7 @@ def grown(single):
     assert single.stop() == 0
     single.start(*SERVE, "--config", "config.toml", "--port", str(single.port))
     assert "Repeat the interrupted `stele add`" in single.errors
-    kill_after(restart, "restart_node")
+    kill_after(self_restart, "restart_node")
     kill_after(ClusterFiles, "write_settings_to_all_files")
     kill_after(members, "stage_change")
     with pytest.MonkeyPatch.context() as patch:

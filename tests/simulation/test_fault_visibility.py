@@ -158,12 +158,15 @@ def look(cluster):
     page = render_sections(SimpleNamespace(overview=shown, history=history, now_s=0.0, events=[]))
     views = [one.node_view for region in shown.nodes_by_region.values() for one in region]
     at_once = status.HealthSnapshot(views, None, shown.findings)
-    said = {one.code: describe_finding(one, VAR).symptom for one in group_findings(shown.findings)}
+    said = {
+        one.code: describe_finding(one, VAR.advice).symptom
+        for one in group_findings(shown.findings)
+    }
     texts = {
         "status": printed(
             lambda screen: tables.print_renderables(screen, *status.format_status(VAR, at_once))
         ),
-        "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR, screen)),
+        "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR.advice, screen)),
         "console": unescape("\n".join(page.values())),
     }
     return Look(cluster.loop.time(), said, texts, scrape(cluster))

@@ -60,12 +60,12 @@ LAYERS = """
     cluster.edge
     cluster.access_search
     cluster.deployment
-    cluster.runner
     cluster.directory
     cluster.keys
     cluster.admin
     cluster.secure
     cluster.local
+    cluster.runners
     cluster.hosts
     cluster.loading
     cluster.backup

@@ -231,7 +231,7 @@ def _restore_settings(
             )
         if outcome.awaiting_restart:
             result.notes.append("some settings take effect only after `stele restart --all`")
-        has_load_balancer = cluster.var.is_remote and not cluster.var.helm_release
+        has_load_balancer = cluster.var.is_remote and not cluster.var.advice.helm_release
         if has_load_balancer and any(key in LOAD_BALANCER_KEYS for key in result.applied):
             result.notes.append("update your load balancer with the output of `stele edge config`")
     return [

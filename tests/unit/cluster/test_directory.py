@@ -202,16 +202,16 @@ def test_locking_a_cluster_directory_does_not_remove_it_if_empty_and_fails_if_it
 
 def test_printed_commands_include_the_cluster_directory():
     """Advice that acts on another cluster would be worse than none."""
-    assert ClusterDirectory(Path("var")).rewrite_command("stele down") == "`stele down`"
+    assert ClusterDirectory(Path("var")).advice.rewrite_command("stele down") == "`stele down`"
     assert (
-        ClusterDirectory(Path("/x")).rewrite_command("stele start a2")
+        ClusterDirectory(Path("/x")).advice.rewrite_command("stele start a2")
         == "`stele start a2 --cluster /x`"
     )
     told = "a2 is down; `stele start a2` starts it, `stele stop a2 --var y` is for another"
-    assert ClusterDirectory(Path("/x")).add_cluster_option_to_commands(told) == told.replace(
+    assert ClusterDirectory(Path("/x")).advice.rewrite_text(told) == told.replace(
         "a2` s", "a2 --cluster /x` s"
     )
-    assert ClusterDirectory(Path("var")).add_cluster_option_to_commands(told) == told
+    assert ClusterDirectory(Path("var")).advice.rewrite_text(told) == told
 
 
 @settings(max_examples=30, deadline=None)
@@ -226,7 +226,7 @@ def test_printed_commands_include_the_cluster_directory():
 def test_printed_command_shell_quotes_the_cluster_directory(name):
     """The path must reach the program as one argument."""
     var = ClusterDirectory(Path("/tmp") / name)
-    program, *arguments = shlex.split(var.rewrite_command("stele stop a2").strip("`"))
+    program, *arguments = shlex.split(var.advice.rewrite_command("stele stop a2").strip("`"))
     assert (program, arguments) == ("stele", ["stop", "a2", "--cluster", str(var.root)])
 
 
@@ -240,7 +240,7 @@ def test_printed_command_runs_this_installation_of_stele_whatever_the_search_pat
     monkeypatch.chdir(tmp_path)
     for path in ("/nowhere", str(tmp_path)):
         monkeypatch.setenv("PATH", path)
-        typed = ClusterDirectory(Path("var")).rewrite_command("stele status").strip("`")
+        typed = ClusterDirectory(Path("var")).advice.rewrite_command("stele status").strip("`")
         program, *rest = shlex.split(typed)
         assert Path(program).samefile(Path(sys.executable).with_name("stele"))
         assert rest == ["status"]

@@ -13,8 +13,8 @@ from cluster.admin.cluster import ClusterDenied, ClusterUnreachable
 from cluster.admin.settings import fetch_settings
 from cluster.commands.wiped import fetch_former_disks
 from cluster.directory import ClusterDirectory
-from cluster.hosts.restart import find_needed_peers
 from cluster.planner import plan_cluster
+from cluster.runners.rolling import find_needed_peers
 from kvnode.config.overrides import with_values
 from kvnode.config.running import RunningSettings
 from kvnode.views import routes

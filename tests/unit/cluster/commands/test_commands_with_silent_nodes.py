@@ -43,7 +43,7 @@ def test_doctor_gives_no_all_clear_for_credentials_that_it_could_not_check(monke
     monkeypatch.setattr(rotation_status, "ClusterFiles", lambda _: files)
     fake_admin_api(monkeypatch, Mock(side_effect=NoResponse("timed out")))
     findings = [*rotation_status.credentials_findings(cluster, SETTINGS.node[:1], [])]
-    print_findings(findings, cluster.var, create_console())
+    print_findings(findings, cluster.var.advice, create_console())
     out = capsys.readouterr().out
     assert "a1: did not report the credentials" in out
     assert out.endswith("some checks could not run\n")

@@ -84,14 +84,14 @@ def test_findings_wrap_between_words_but_commands_stay_on_one_line(width):
     In a pipe, each finding is exactly two lines, so that scripts can match it.
     """
     down = make_finding("down", "a2")
-    said, screen, pipe = describe_finding(down, VAR), io.StringIO(), io.StringIO()
+    said, screen, pipe = describe_finding(down, VAR.advice), io.StringIO(), io.StringIO()
     terminal = Console(file=screen, width=width, force_terminal=True, no_color=True)
-    print_findings([down], VAR, terminal)
+    print_findings([down], VAR.advice, terminal)
     lines = screen.getvalue().splitlines()
     assert any(f"`{said.suggested_command}`" in line for line in lines)
     assert max(len(line) for line in lines if "\x1b" not in line) <= width
     assert f"a2: {said.symptom} [down] {said.advice}" in " ".join(screen.getvalue().split())
-    print_findings([down], VAR, Console(file=pipe, width=width))
+    print_findings([down], VAR.advice, Console(file=pipe, width=width))
     first, second, *_ = pipe.getvalue().splitlines()
     assert (first, second) == (f"critical a2: {said.symptom} [down]", f"{' ' * 9}{said.advice}")
 

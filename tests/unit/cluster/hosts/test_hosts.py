@@ -358,8 +358,11 @@ def test_host_name_selects_all_of_its_nodes(tmp_path):
         "a1-2",
         "a2-1",
     ]
-    assert var.rewrite_command("stele stop a1") == "`ssh root@10.0.0.1 systemctl stop stele`"
-    assert var.rewrite_command("stele logs a1") == "`ssh root@10.0.0.1 journalctl -u stele -n 20`"
+    assert var.advice.rewrite_command("stele stop a1") == "`ssh root@10.0.0.1 systemctl stop stele`"
+    assert (
+        var.advice.rewrite_command("stele logs a1")
+        == "`ssh root@10.0.0.1 journalctl -u stele -n 20`"
+    )
     with pytest.raises(UsageError, match="has no node a9"):
         nodes_by_name(var, ["a9"])
 
@@ -391,9 +394,11 @@ def test_advice_warns_if_a_command_also_stops_the_other_nodes_of_a_host(tmp_path
     settings, hosts = plan_secure_cluster(ID, THREE, per_host=2)
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     var = ClusterDirectory(tmp_path / "prod")
-    assert var.rewrite_command(f"stele {verb} a1-2").endswith(" stele` (this also affects a1-1)")
+    assert var.advice.rewrite_command(f"stele {verb} a1-2").endswith(
+        " stele` (this also affects a1-1)"
+    )
     for whole_host in ("a1", "a1-1 a1-2"):
-        assert var.rewrite_command(f"stele {verb} {whole_host}").endswith(" stele`")
+        assert var.advice.rewrite_command(f"stele {verb} {whole_host}").endswith(" stele`")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ def test_rejects_a_python_that_the_service_cannot_read(tmp_path, monkeypatch):
     (tmp_path / "python").symlink_to(private)
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    monkeypatch.setattr(checks, "_SYSTEMD_RUNS", tmp_path)
+    monkeypatch.setattr(checks, "SYSTEMD_DIRECTORY", tmp_path)
     monkeypatch.setattr(checks, "find_program", str)
     monkeypatch.setattr(checks, "service_can_access", lambda path, _: path != private)
     with pytest.raises(UsageError, match=f"cannot read {private}"):
@@ -24,8 +24,8 @@ def test_a_file_in_the_place_of_the_programs_link_is_not_replaced(tmp_path, monk
     monkeypatch.setattr(checks, "PROGRAM_LINK", link := tmp_path / "stele")
     unit = units.systemd_unit_text("/opt/stele/bin/stele")
     link.symlink_to(__file__)
-    assert checks.check_adoption(unit) == []
+    assert checks.check_adoption(None, unit) == []
     link.unlink()
     link.write_text("#!/bin/sh\n")
     with pytest.raises(UsageError, match="may lead to another cluster"):
-        checks.check_adoption(unit)
+        checks.check_adoption(None, unit)

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from cluster.deployment.host_file import HostFile, Supervisor
 from cluster.errors import UsageError
 from cluster.install.units import (
+    describe_service,
     follower_unit_text,
     serve_unit_text,
     systemd_unit_text,
@@ -21,6 +23,11 @@ from tests.support.project import ROOT
 def values(unit, key):
     lines = (line.partition("=") for line in unit.splitlines())
     return [shlex.split(value) for name, _, value in lines if name == key]
+
+
+def unit_of(directory, backup):
+    host = HostFile(supervisor=Supervisor.SYSTEMD, backup=backup)
+    return serve_unit_text(sys.executable, describe_service(Path(directory), host))
 
 
 def test_deployed_follower_unit_is_the_printed_one():
@@ -62,7 +69,7 @@ def test_service_gets_s3_credentials_and_requires_its_data_disk(monkeypatch):
     monkeypatch.setattr(
         "cluster.install.units.is_mount", lambda path: str(path) in ("/", "/var/lib")
     )
-    unit = serve_unit_text("/bin/stele", Path("/var/lib/stele"), "s3://bucket/prefix")
+    unit = unit_of("/var/lib/stele", "s3://bucket/prefix")
     assert values(unit, "EnvironmentFile") == [["-/etc/stele/s3.env"]]
     assert values(unit, "StateDirectory") == [["stele"]]
     assert values(unit, "ExecStartPre") == [["+mountpoint", "/var/lib"]]
@@ -93,7 +100,7 @@ def test_rejects_a_unit_that_could_not_work(tmp_path, options, message):
 def test_systemd_accepts_all_units(tmp_path):
     units = [systemd_unit_text(sys.executable, Path('/srv/100%n "$b"/stele/node.stele'))]
     for directory, target in (("/var/lib/stele", "s3://b/p"), ("/srv/a b", '/mnt/100% "$b"')):
-        units.append(serve_unit_text(sys.executable, Path(directory), target))
+        units.append(unit_of(directory, target))
         units.append(follower_unit_text(sys.executable, target))
     for number, unit in enumerate(units):
         (tmp_path / f"stele{number}.service").write_text(unit)

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster import runner
+from cluster.deployment import host_store
+from cluster.deployment.host_file import HostFile, Supervisor
 from cluster.directory import ClusterDirectory
 from cluster.install.units import serve_unit_text
 from kvnode.config.commands import console_command_rewriter
@@ -50,14 +51,18 @@ def suggestions():
 def styles(tmp_path, monkeypatch):
     served, serviced, unit = tmp_path / "served", Path("/var/lib/stele"), tmp_path / "unit"
     (served / "run").mkdir(parents=True)
-    runner.save_serve_options(served, ["--public", "--backup", "/mnt/backup"])
-    unit.write_text(serve_unit_text("stele", serviced, "s3://backups/stele"))
-    monkeypatch.setattr(runner, "SERVICE_FILE", unit)
-    monkeypatch.setattr(runner, "SYSTEMD_DIRECTORY", tmp_path)
+    own = HostFile(supervisor=Supervisor.TERMINAL, public=True, backup="/mnt/backup")
+    host_store.save_own(served, own)
+    service = HostFile(
+        supervisor=Supervisor.SYSTEMD, directory=serviced, backup="s3://backups/stele"
+    )
+    unit.write_text(serve_unit_text("stele", service))
+    monkeypatch.setattr(host_store, "SERVICE_FILE", unit)
+    monkeypatch.setattr(host_store, "SYSTEMD_DIRECTORY", tmp_path)
     return {
-        "up": ClusterDirectory(tmp_path / "my var"),
-        "serve": ClusterDirectory(served),
-        "service": ClusterDirectory(serviced),
+        "up": ClusterDirectory(tmp_path / "my var").advice,
+        "serve": ClusterDirectory(served).advice,
+        "service": ClusterDirectory(serviced).advice,
         "hosts": RemoteCommandRewriter("stele", "prod", [NODE]),
         # Nothing in the host's name reveals Kubernetes.
         "chart": RemoteCommandRewriter("stele", "DIR", [NODE], HelmRelease("prod", "docs")),

@@ -8,29 +8,54 @@ Rules
    takes down only that node.
 3. A ready node is not stopped if, together with the members that are unavailable, that would leave
    a partition without a majority. A node on probation does not count toward a majority.
-4. A node on another host drains, and then executes its own command line again. It keeps its process
-   id, so its service manager notices nothing. Rule 3 applies even if that node is not ready,
-   because the command would wait in vain for it to become ready.
+4. A node on another host restarts itself. Rule 3 applies even if that node is not ready, because
+   the command would wait in vain for it to become ready.
 """
 
 import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from cluster.admin.api import NoResponse
 from cluster.admin.cluster import Cluster
 from cluster.admin.upgrade import require_neighbouring_release
 from cluster.errors import CommandError
 from cluster.local.survey import query_nodes
+from cluster.runners.choice import process_names, runner_of
+from cluster.runners.runner import Call
 from kvnode.topology.settings import LOAD_BALANCER_NAME, NodeSettings
 from kvnode.views import routes
 from kvnode.views.cluster import NodeState, NodeView
 from kvnode.views.formatting import format_list
 
-_RESTART_TIMEOUT_S: Final = 300.0
 #: How long a running peer may take to become available, for example after a neighbour's restart.
 _PEER_TIMEOUT_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.25
+
+
+def restart_nodes(call: Call, named: Sequence[str], *, every_node: bool, at_once: bool) -> bool:
+    """Restart the named processes, and return whether all are ready. Raises CommandError."""
+    cluster, is_remote = call.cluster, call.var.is_remote
+    # Nodes on other hosts restart themselves, so they must be running and accept the operator.
+    candidates = cluster.nodes if is_remote and not at_once else cluster.roster.nodes
+    names = process_names(call, [*(node.id for node in candidates if every_node), *named])
+    if at_once:
+        runner_of(call, names).require_control("restart --at-once", names)
+    # Outdated nodes may restart with this release only if they all stop together.
+    together = names if at_once or (not is_remote and len(names) == 1) else []
+    require_neighbouring_release(cluster, [node for node in candidates if node.id not in together])
+
+    def restart(step: Sequence[str]) -> bool:
+        has_peers_up = len(step) < len(names)
+        return runner_of(call, step).restart(step, at_once=at_once, has_peers_up=has_peers_up)
+
+    if at_once:
+        return restart(names)
+    if remaining := restart_in_turn(cluster, names, restart):
+        call.report(
+            f"not restarted: {format_list(remaining)}. To restart these nodes although "
+            f"requests may fail, run `stele restart --at-once {' '.join(remaining)}`"
+        )
+    return remaining is None
 
 
 def restart_in_turn(
@@ -116,47 +141,3 @@ def _wait_for_needed_peers(cluster: Cluster, node: NodeSettings, step: Sequence[
 def _is_available(view: NodeView) -> bool:
     is_on_probation = any(finding.code == "probation" for finding in view.findings)
     return view.state is NodeState.READY and not is_on_probation
-
-
-def restart_remote_nodes(
-    cluster: Cluster, names: Sequence[str], report: Callable[[str], None]
-) -> None:
-    """Restart nodes on other hosts together, and wait until they are ready. Raises CommandError."""
-    views = query_nodes(cluster, cluster.nodes_named(names))
-    if down := [view.node.id for view in views if view.status is None]:
-        require_neighbouring_release(cluster, cluster.nodes_named(down))
-        raise CommandError(
-            f"there is no response from {format_list(down)}. Run `stele doctor`, or use "
-            f"`stele restart {' '.join(down)}`"
-        )
-    requested_at_s = {}
-    for view in views:
-        name = view.node.id
-        report(f"restarting {name} ...")
-        if isinstance(cluster.try_send(view.node, routes.RESTART()), NoResponse):
-            raise CommandError(f"{name} does not respond. Use `stele restart {name}`")
-        requested_at_s[name] = time.monotonic()
-    for view in views:
-        is_member = view.state is not NodeState.NOT_MEMBER
-        _wait_for_restart(cluster, view.node, requested_at_s[view.node.id], is_member)
-        report(f"{view.node.id} {'ready' if is_member else 'restarted'}")
-
-
-def restart_node(cluster: Cluster, node: NodeSettings) -> None:
-    """Restart a member at a given address, and wait until it is ready. Raises CommandError."""
-    cluster.send(node, routes.RESTART())
-    _wait_for_restart(cluster, node, time.monotonic(), is_member=True)
-
-
-def _wait_for_restart(
-    cluster: Cluster, node: NodeSettings, requested_at_s: float, is_member: bool
-) -> None:
-    while (elapsed_s := time.monotonic() - requested_at_s) < _RESTART_TIMEOUT_S:
-        status = cluster.try_send(node, routes.LIFECYCLE())
-        is_new = not isinstance(status, NoResponse) and status.uptime_s < elapsed_s
-        if is_new and (not is_member or query_nodes(cluster, [node])[0].state is NodeState.READY):
-            return
-        time.sleep(_POLL_INTERVAL_S)
-    raise CommandError(
-        f"{node.id} is not ready {_RESTART_TIMEOUT_S:g} s after its restart. Run `stele doctor`"
-    )

@@ -1,15 +1,15 @@
 """Commands go through the service that runs a directory. ``tests/incidents`` uses a real one."""
 
 import os
-from pathlib import Path
 
 import pytest
 
-from cluster import runner
+from cluster.deployment import host_store
+from cluster.deployment.host_file import HostFile, Supervisor
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.install.units import serve_unit_text
-from cluster.local.served import explaining_options_of_service
+from cluster.serving.backup import explaining_options_of_service
 from tests.support.clusters import typed
 
 _SYSTEMCTL = """#!/bin/sh
@@ -29,11 +29,14 @@ def host(tmp_path, monkeypatch):
     for name, text in {"systemctl": _SYSTEMCTL, "journalctl": "#!/bin/sh\necho no key"}.items():
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
-    unit = serve_unit_text("stele", Path("/srv/DATA"), "/mnt/my backup", ["--interval=9"])
-    (tmp_path / "unit").write_text(unit.replace("/srv/DATA", str(tmp_path / "data")))
+    file = HostFile(
+        supervisor=Supervisor.SYSTEMD, directory=tmp_path / "data", backup="/mnt/my backup"
+    )
+    (tmp_path / "unit").write_text(serve_unit_text("stele", file))
+    monkeypatch.setattr(host_store, "HOST_FILE", tmp_path / "host.json")
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setattr(runner, "SERVICE_FILE", tmp_path / "unit")
-    monkeypatch.setattr(runner, "SYSTEMD_DIRECTORY", tmp_path)
+    monkeypatch.setattr(host_store, "SERVICE_FILE", tmp_path / "unit")
+    monkeypatch.setattr(host_store, "SYSTEMD_DIRECTORY", tmp_path)
     return tmp_path
 
 
@@ -45,14 +48,14 @@ def stele(host, *words):
 
 def test_only_the_directory_that_the_unit_names_has_a_service(host, monkeypatch):
     (host / "link").symlink_to("data")
-    assert ClusterDirectory(host / "link").served_backup == "/mnt/my backup"
-    assert ClusterDirectory(host / "other").service is None
-    monkeypatch.setattr(runner, "SYSTEMD_DIRECTORY", host / "no systemd")
-    assert ClusterDirectory(host / "data").service is None
+    assert ClusterDirectory(host / "link").host.backup == "/mnt/my backup"
+    assert not ClusterDirectory(host / "other").host.is_service
+    monkeypatch.setattr(host_store, "SYSTEMD_DIRECTORY", host / "no systemd")
+    assert not ClusterDirectory(host / "data").host.is_service
 
 
 def test_advice_names_the_backup_of_the_service(host):
-    rewritten = ClusterDirectory(host / "data").rewrite_command("stele restore BACKUP")
+    rewritten = ClusterDirectory(host / "data").advice.rewrite_command("stele restore BACKUP")
     assert "restore '/mnt/my backup' --cluster" in rewritten
 
 
@@ -85,18 +88,6 @@ def test_directory_that_waits_for_its_restore_is_not_advised_another_cluster(hos
     advice = stele(host, "status")[1]
     assert "stele serve --backup TARGET" in advice
     assert "stele up" not in advice
-
-
-@pytest.mark.parametrize("record", ["[", '["--backup", "`x`"]', '["\\n"]', "[1]"])
-def test_invalid_record_of_the_options_is_ignored(tmp_path, record):
-    (tmp_path / "run").mkdir()
-    (tmp_path / "run/serve-options").write_text(record)
-    assert "stele up" in ClusterDirectory(tmp_path).rewrite_command("stele up")
-
-
-def test_rehearsal_keeps_no_backup():
-    assert runner.find_backup(["--backup=a=b"]) == "a=b"
-    assert runner.find_backup(["--backup", "b", "--rehearse"]) is None
 
 
 def test_first_host_is_the_home_of_its_own_node_only(tmp_path):

@@ -3,4 +3,5 @@
 rejoin.py      a start from the backup of several nodes
 host.py        the directory, keys and node on which a restore works
 backup.py      compares the directory with its backup
+start.py       checks the options, and prepares the directory in one of those ways
 """

@@ -42,7 +42,6 @@ def prepare(
     """
     if not var.has_grown:
         var.require_local_cluster("Back them up with `stele backup TARGET --follow`.")
-    options = options._replace(is_rehearsal=wishes.rehearse)
     host = DirectoryHost(var, options, _read_given_keys(var, key_file), ca_key_file)
     if had_data := host.has_data:
         _record_consent(var, options, target)

@@ -38,7 +38,7 @@ REASONS = {
         commands.layout._print_layout commands.load._advise_on_directory
         commands.load._advise_on_size_limit commands.put.put commands.recover._copy_document
         commands.recover._put_under_key commands.rm.rm commands.secrets._read_content
-        commands.secrets.create commands.serve.serve serving.backup._finish_restore*2
+        commands.secrets.create serving.start.prepare serving.backup._finish_restore*2
         serving.host.create_cluster serving.host.create_planned_cluster
         serving.host.open_cluster*2 serving.rejoin.replace_first_host*2
         commands.times.show commands.times.show_time commands.tokens.new_token

@@ -5,7 +5,6 @@ The node starts only after these imports, so those of a backup wait until there 
 
 import signal
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +29,8 @@ class BackupOptions(NamedTuple):
     ca_key_file: Path | None
     take_over: bool
     salvage: bool
+    #: Whether the directory's earlier backup ends.
+    is_ended: bool
 
 
 class Prepared(NamedTuple):
@@ -42,12 +43,28 @@ class Prepared(NamedTuple):
     follower: Sequence[str] = ()
 
 
+def with_earlier_backup(var: ClusterDirectory, given: BackupOptions) -> BackupOptions:
+    """Add the backup of earlier starts, unless an option replaces or ends it. Raises UsageError.
+
+    Without its backup, a directory that was rolled back would serve what was erased since.
+    """
+    if given.is_ended and given.target is not None:
+        raise UsageError("--backup and --no-backup conflict. Pass only one of them.")
+    if given.is_ended and var.host.is_service and var.host.backup:
+        raise UsageError(
+            f"the unit of the service stele names the backup {var.host.backup}, so its next start "
+            "would continue that. Omit --no-backup, or first remove --backup from the unit."
+        )
+    if given.is_ended or given.target is not None:
+        return given
+    earlier = var.host if var.host.backup else host_store.read_own(var.root)
+    return given._replace(target=earlier.backup, interval_s=given.interval_s or earlier.interval_s)
+
+
 def check_options(
     var: ClusterDirectory, options: ServeOptions, backup: BackupOptions, *, has_like: bool
 ) -> None:
     """Raise UsageError if options conflict, or would have no effect."""
-    if backup.target is not None and has_like:
-        raise UsageError("--backup restores the old cluster's identity by itself. Omit --like.")
     if backup.target is None and not has_like and backup.key_file is not None:
         raise UsageError("--backup-key works only with --like or --backup. Add one, or omit it.")
     given: dict[str, object] = {
@@ -89,9 +106,13 @@ def prepare(
         backup=ready.backup,
         interval_s=backup.interval_s if ready.backup else None,
     )
-    # A node must start even if its disk is full.
-    with suppress(OSError):
+    try:
         host_store.save_own(var.root, host)
+    except OSError as error:
+        print_stderr(
+            f"stele: cannot record the options in {var.root} ({error.strerror}). Repeat them at "
+            "the next start."
+        )
     return ready._replace(follower=[*ready.follower, *host.interval_options()])
 
 

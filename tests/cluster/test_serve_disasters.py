@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.backup.format.manifest import read_manifest, write_manifest
 from cluster.backup.restore import takeover
+from cluster.deployment import host_store
 from cluster.directory import ClusterDirectory
 from cluster.local import foreground
 from cluster.local.writer_id import read_writer_id
@@ -59,6 +60,9 @@ def host(history, tmp_path, monkeypatch):
         raise WouldServe
 
     shutil.copytree(history, tmp_path, dirs_exist_ok=True)
+    for copy in (tmp_path / "var", tmp_path / "snapshot"):
+        own = host_store.read_own(copy)
+        host_store.save_own(copy, replace(own, backup=str(tmp_path / "backup")))
     monkeypatch.setattr(foreground, "become_node", become_node)
     monkeypatch.setattr(foreground, "lock_until_exit", lambda _: None)
     monkeypatch.setattr(takeover, "knock_wait_s", lambda _: 0)
@@ -192,6 +196,18 @@ def test_rollback_on_purpose_serves_with_an_error_in_the_doctor(host):
     assert host.stele("get", "--key", "erased").strip() == "erased"
     assert "older than their backup" in host.stele("doctor", exit_code=1)
     assert read_manifest(host.root / "backup") == before
+
+
+def test_start_without_the_option_keeps_the_backup_until_another_option_ends_it(host):
+    """Regression: a directory that was rolled back served an erased person."""
+    roll_back(host)
+    assert f"backup target      {host.root}/backup" in host.start()
+    assert "catches up" in host.errors
+    check_current(host)
+    assert host.stop() == 0
+    assert "conflict" in host.stele("serve", *BACKUP, "--no-backup", exit_code=2)
+    prepare(host, "--no-backup")
+    assert ClusterDirectory(host.root / "var").host.backup is None
 
 
 def test_heir_keeps_the_saved_ca_and_the_old_host_stays_stopped(host):

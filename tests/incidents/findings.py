@@ -415,7 +415,7 @@ def only_copy_corrupt(site):
     """With its backup, the start would restore the node."""
     site.stop("a1")
     _corrupt(site, "a1")
-    site.sh(f"stele serve {site.directory}")
+    site.sh(f"stele serve {site.directory} --no-backup")
     site.follow_advice("copies-doubted")
     assert "keep it" in site.advice("aside")
     site.start("a1")

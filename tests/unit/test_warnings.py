@@ -141,6 +141,7 @@ REASONS = {
     "A file that only guards against a later mistake is missing, and a node must start on a "
     "full or read-only disk.": """
         local.preparation.check_and_prepare_nodes local.supervisor.supervise_host_nodes
+        serving.start.prepare
     """,
     "The node rejects what it cannot do safely, and recovers by itself.": """
         kvnode.capacity.limits.cap_connections_to_file_limit kvnode.node._fence_if_database_replaced

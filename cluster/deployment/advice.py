@@ -113,7 +113,12 @@ class Advice:
     def _commands_of_first_host(self) -> Mapping[str, str]:
         if self._var.host.is_service:
             return SYSTEMD_COMMAND_BY_VERB
-        return dict.fromkeys(("start", "replace"), self.serve_command())
+        rewrite = LocalCommandRewriter(self._var.root).rewrite_command
+        own = {
+            verb: rewrite(f"stele {verb} {FIRST_NODE}").strip("`")
+            for verb in SYSTEMD_COMMAND_BY_VERB
+        }
+        return own | dict.fromkeys(("start", "replace"), self.serve_command())
 
 
 def _is_pasteable(word: str) -> bool:

@@ -209,6 +209,19 @@ def test_a_peer_that_has_missed_a_renewal_gets_it_later(grown):
     assert "no certificate is due" in grown.stele("renew", "--if-due")
 
 
+def test_a_first_host_without_systemd_is_not_sent_to_systemd(grown):
+    assert "node.started" in grown.stele("logs", "a1", "-n", "1000")
+    assert "journalctl" in grown.stele("logs", "a2", exit_code=2)
+    advice = grown.var.advice.rewrite_text("`stele logs a1` `stele restart a1` `stele stop a1`")
+    assert "systemctl" not in advice
+    assert "journalctl" not in advice
+    assert "stopped a1" in grown.stele("stop", "a1")
+    assert grown.process.wait(WITHIN_S) == 0
+    assert "stele serve" in grown.stele("start", "a1", exit_code=1)
+    grown.spawn()
+    grown.wait_until_healthy()
+
+
 def test_recover_works_where_the_doctor_suggests_it(grown):
     """A copy whose key files are newer than its tables is set aside, but can still be read."""
     data, torn = grown.var.node_directory("a1"), grown.root / "torn"

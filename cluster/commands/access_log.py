@@ -32,38 +32,47 @@ _LINES_PER_WRITE: Final = 100
 _HEADINGS: Final = ("time", "node", "who", "client", "tenant", "operation", "outcome", "document")
 
 
+_FilesArgument = Annotated[
+    list[Path] | None,
+    typer.Argument(
+        metavar="[FILE...]",
+        parser=path,
+        help="The access logs of all nodes, plain or compressed. Use - for standard input.",
+    ),
+]
+_SubjectOption = Annotated[
+    str | None, typer.Option(help="Show the operations on this subject's documents.")
+]
+_KeyOption = Annotated[
+    str | None, typer.Option(help="Show the operations on this key's documents.")
+]
+_IdOption = Annotated[
+    str | None, typer.Option("--id", help="Show the operations on this document.")
+]
+_TenantOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME", help="Tenant of the subject, key or id. Alone, it shows that tenant."
+    ),
+]
+_ByOption = Annotated[
+    str | None, typer.Option(metavar="NAME", help="Show only this token or operator.")
+]
+_HashOption = Annotated[
+    bool, typer.Option("--hash", help="Print the hash of the subject, key or id, and exit.")
+]
+
+
 @needs(Privilege.ROOT)
 def search(
     call: Invocation,
-    files: Annotated[
-        list[Path] | None,
-        typer.Argument(
-            metavar="[FILE...]",
-            parser=path,
-            help="The access logs of all nodes, plain or compressed. Use - for standard input.",
-        ),
-    ] = None,
-    subject: Annotated[
-        str | None, typer.Option(help="Show the operations on this subject's documents.")
-    ] = None,
-    key: Annotated[
-        str | None, typer.Option(help="Show the operations on this key's documents.")
-    ] = None,
-    document_id: Annotated[
-        str | None, typer.Option("--id", help="Show the operations on this document.")
-    ] = None,
-    tenant: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME", help="Tenant of the subject, key or id. Alone, it shows that tenant."
-        ),
-    ] = None,
-    by: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Show only this token or operator.")
-    ] = None,
-    only_hash: Annotated[
-        bool, typer.Option("--hash", help="Print the hash of the subject, key or id, and exit.")
-    ] = False,
+    files: _FilesArgument = None,
+    subject: _SubjectOption = None,
+    key: _KeyOption = None,
+    document_id: _IdOption = None,
+    tenant: _TenantOption = None,
+    by: _ByOption = None,
+    only_hash: _HashOption = False,
 ) -> None:
     """Search access logs for who has read, changed or erased a subject's data or a document.
 

@@ -28,36 +28,42 @@ _PADDED: Final = "Warning: the text starts or ends with white space, which had t
 _NOTHING_OPENED: Final = "no sealed value opens, so the key files may belong to another database"
 
 
+_DirectoryArgument = Annotated[
+    Path,
+    typer.Argument(
+        metavar="DIRECTORY",
+        help="A node's data directory, a copy of it, or a directory that contains several.",
+    ),
+]
+_FileArgument = Annotated[
+    Path | None,
+    typer.Argument(
+        metavar="[FILE]",
+        parser=path,
+        help="File with the text to search for (default: standard input). A final line break "
+        "is ignored.",
+    ),
+]
+_LinesOption = Annotated[
+    bool, typer.Option("--lines", help="Search for each line of the file separately.")
+]
+_KeysOption = Annotated[
+    list[Path] | None,
+    typer.Option(
+        "--keys",
+        metavar="PATH",
+        help="A node file, a cluster's directory, or a list of node keys. May be repeated.",
+    ),
+]
+
+
 @needs(Privilege.ROOT)
 def audit(
     call: Invocation,
-    directory: Annotated[
-        Path,
-        typer.Argument(
-            metavar="DIRECTORY",
-            help="A node's data directory, a copy of it, or a directory that contains several.",
-        ),
-    ],
-    file: Annotated[
-        Path | None,
-        typer.Argument(
-            metavar="[FILE]",
-            parser=path,
-            help="File with the text to search for (default: standard input). A final line break "
-            "is ignored.",
-        ),
-    ] = None,
-    lines: Annotated[
-        bool, typer.Option("--lines", help="Search for each line of the file separately.")
-    ] = False,
-    keys: Annotated[
-        list[Path] | None,
-        typer.Option(
-            "--keys",
-            metavar="PATH",
-            help="A node file, a cluster's directory, or a list of node keys. May be repeated.",
-        ),
-    ] = None,
+    directory: _DirectoryArgument,
+    file: _FileArgument = None,
+    lines: _LinesOption = False,
+    keys: _KeysOption = None,
 ) -> None:
     """Search a node's files for a text, to verify an erasure.
 
@@ -81,6 +87,19 @@ def audit(
         max(len(text) for _, text in texts),
         sources.keys,
     )
+    is_padded = any(text != text.strip() for _, text in texts)
+    _print_audit(call, directory, result, sources.problems, lines=lines, is_padded=is_padded)
+
+
+def _print_audit(
+    call: Invocation,
+    directory: Path,
+    result: search.AuditResult[int],
+    key_problems: list[str],
+    *,
+    lines: bool,
+    is_padded: bool,
+) -> None:
     files = result.files.values()
     found = sorted(
         (number, _printable(name), is_sealed)
@@ -116,13 +135,13 @@ def audit(
     ]
     if missing:
         report += [
-            *sources.problems,
+            *key_problems,
             f"The audit failed, because it lacks the node key {format_list(missing)}. Pass the "
             "node file or the node's list of keys with --keys.",
         ]
     elif not found:
         report += ["Not found, but the search was incomplete." if gaps else "Not found.", _LIMITS]
-        report += [_PADDED] if any(text != text.strip() for _, text in texts) else []
+        report += [_PADDED] * is_padded
     call.print_final_result(value, *report, exit_code=bool(found or gaps))
 
 

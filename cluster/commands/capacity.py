@@ -17,59 +17,70 @@ _GB: Final = 1e9
 _RETENTION_S: Final = round(LifecycleSettings().tombstone_retention_s)
 
 
+_DocumentsOption = Annotated[
+    float, typer.Option(min=0, help="Number of stored documents, such as 50e9.")
+]
+_WritesOption = Annotated[
+    float, typer.Option(min=0, help="Writes per second, summed over all regions.")
+]
+_TakenOption = Annotated[
+    float,
+    typer.Option(
+        min=0,
+        help="Documents per second that are created with a key, and later taken or erased, "
+        "such as login codes. Do not count them in --writes.",
+    ),
+]
+_ExpiringOption = Annotated[
+    float,
+    typer.Option(
+        min=0,
+        help="Documents per second that are created with a key and left to expire, such as "
+        "sessions. Do not count them in --writes.",
+    ),
+]
+_SecretsOption = Annotated[
+    float,
+    typer.Option(
+        min=0,
+        help="Secrets per second that are created, whether they are taken or expire. Do not "
+        "count them in --writes or --documents.",
+    ),
+]
+_RetentionSOption = Annotated[
+    float, typer.Option(min=0, help="Seconds for which a tombstone is kept.")
+]
+_CopiesOption = Annotated[
+    int, typer.Option(min=1, max=9, help="Replication factor in each region.")
+]
+_SizeOption = Annotated[
+    int, typer.Option(min=1, max=CONTENT_BYTES_MAX, help="Average document size in bytes.")
+]
+_RoutingClientsOption = Annotated[
+    float,
+    typer.Option(
+        min=0,
+        help="Application processes whose client has the URLs of all nodes of its region, and "
+        "so reads directly from replicas (0 = reads go to any node, as through a load "
+        "balancer).",
+    ),
+]
+
+
 def capacity(
     call: Reporter,
     reads: Annotated[float, typer.Option(min=0, help="Reads per second, summed over all regions.")],
-    documents: Annotated[
-        float, typer.Option(min=0, help="Number of stored documents, such as 50e9.")
-    ],
-    writes: Annotated[
-        float, typer.Option(min=0, help="Writes per second, summed over all regions.")
-    ] = 0,
-    taken: Annotated[
-        float,
-        typer.Option(
-            min=0,
-            help="Documents per second that are created with a key, and later taken or erased, "
-            "such as login codes. Do not count them in --writes.",
-        ),
-    ] = 0,
-    expiring: Annotated[
-        float,
-        typer.Option(
-            min=0,
-            help="Documents per second that are created with a key and left to expire, such as "
-            "sessions. Do not count them in --writes.",
-        ),
-    ] = 0,
-    secrets: Annotated[
-        float,
-        typer.Option(
-            min=0,
-            help="Secrets per second that are created, whether they are taken or expire. Do not "
-            "count them in --writes or --documents.",
-        ),
-    ] = 0,
+    documents: _DocumentsOption,
+    writes: _WritesOption = 0,
+    taken: _TakenOption = 0,
+    expiring: _ExpiringOption = 0,
+    secrets: _SecretsOption = 0,
     secret_ttl_s: Annotated[float, typer.Option(min=0, help="Average TTL of a secret.")] = 300,
-    retention_s: Annotated[
-        float, typer.Option(min=0, help="Seconds for which a tombstone is kept.")
-    ] = _RETENTION_S,
+    retention_s: _RetentionSOption = _RETENTION_S,
     regions: Annotated[int, typer.Option(min=1, max=REGIONS_MAX, help="Number of regions.")] = 1,
-    copies: Annotated[
-        int, typer.Option(min=1, max=9, help="Replication factor in each region.")
-    ] = 3,
-    size: Annotated[
-        int, typer.Option(min=1, max=CONTENT_BYTES_MAX, help="Average document size in bytes.")
-    ] = 1024,
-    routing_clients: Annotated[
-        float,
-        typer.Option(
-            min=0,
-            help="Application processes whose client has the URLs of all nodes of its region, and "
-            "so reads directly from replicas (0 = reads go to any node, as through a load "
-            "balancer).",
-        ),
-    ] = 0,
+    copies: _CopiesOption = 3,
+    size: _SizeOption = 1024,
+    routing_clients: _RoutingClientsOption = 0,
 ) -> None:
     """Estimate how many nodes a workload needs, and which resource is the bottleneck.
 
@@ -98,6 +109,12 @@ def capacity(
             secrets_per_s=secrets, secret_ttl_s=secret_ttl_s, routing_clients=routing_clients
         )
     )
+    _print_plan(call, plan, regions, has_tombstones=bool(taken or secrets))
+
+
+def _print_plan(
+    call: Reporter, plan: sizing.CapacityPlan, regions: int, *, has_tombstones: bool
+) -> None:
     use, shares, nodes = (
         plan.usage_per_node,
         plan.usage_per_node.utilisation_by_resource,
@@ -117,7 +134,7 @@ def capacity(
         ("memory, GB", use.memory_bytes / _GB, ""),
         ("disk, GB", use.disk_bytes / _GB, "disk"),
         ("disk writes, MB/s", use.disk_write_bytes / _MB, ""),
-        *([("tombstones, millions", use.tombstones / 1e6, "")] if taken or secrets else []),
+        *([("tombstones, millions", use.tombstones / 1e6, "")] if has_tombstones else []),
         ("network, GB/s", use.network_bytes / _GB, "network"),
     )
 

@@ -106,43 +106,50 @@ def fetch_settings_or_warn(cluster: Cluster) -> ClusterSettings:
         return cluster.file
 
 
+_ForOption = Annotated[
+    Literal["envoy", "haproxy"], typer.Option("--for", help="Load balancer to configure.")
+]
+_ListenOption = Annotated[
+    str,
+    typer.Option(
+        help="Address for the load balancer to listen on (default: from the [edge] section "
+        "of the cluster file).",
+        metavar="HOST:PORT",
+    ),
+]
+_CertificateOption = Annotated[
+    str,
+    typer.Option(
+        help="TLS certificate to present to clients (secure clusters only).", metavar="FILE"
+    ),
+]
+_KeyOption = Annotated[
+    str,
+    typer.Option(
+        help="Private key for --certificate, unless that file already contains it.",
+        metavar="FILE",
+    ),
+]
+_SetOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set",
+        help="Assume a value that you are about to set with `stele config set`.",
+        metavar="KEY=VALUE",
+    ),
+]
+
+
 @needs(Privilege.ROOT)
 def configure_edge(
     call: Invocation,
-    balancer: Annotated[
-        Literal["envoy", "haproxy"], typer.Option("--for", help="Load balancer to configure.")
-    ] = "envoy",
+    balancer: _ForOption = "envoy",
     file: ClusterFileOption = None,
-    listen: Annotated[
-        str,
-        typer.Option(
-            help="Address for the load balancer to listen on (default: from the [edge] section "
-            "of the cluster file).",
-            metavar="HOST:PORT",
-        ),
-    ] = "",
+    listen: _ListenOption = "",
     ca: CACertificateOption = "ca.crt",
-    certificate: Annotated[
-        str,
-        typer.Option(
-            help="TLS certificate to present to clients (secure clusters only).", metavar="FILE"
-        ),
-    ] = "",
-    key: Annotated[
-        str,
-        typer.Option(
-            help="Private key for --certificate, unless that file already contains it.",
-            metavar="FILE",
-        ),
-    ] = "",
-    planned: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--set",
-            help="Assume a value that you are about to set with `stele config set`.",
-            metavar="KEY=VALUE",
-        ),
-    ] = None,
+    certificate: _CertificateOption = "",
+    key: _KeyOption = "",
+    planned: _SetOption = None,
 ) -> None:
     """Print a load balancer configuration for this cluster.
 

@@ -32,109 +32,122 @@ from kvnode.views.verdict import documents_for_backups
 _DEFAULT_TIMEOUT_S: Final = 600.0
 
 
+_IdsArgument = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Document ids.")]
+_KeyOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--key",
+        metavar="KEY",
+        help="Select a document by its key (as in `stele put --key`). May be repeated.",
+    ),
+]
+_IdsFromOption = Annotated[
+    list[Path] | None,
+    typer.Option(
+        parser=path,
+        metavar="FILE",
+        help="Read ids from a file, or from standard input if FILE is -. The file may have one "
+        "id per line, or be CSV or JSON.",
+    ),
+]
+_KeysFromOption = Annotated[
+    list[Path] | None,
+    typer.Option(parser=path, metavar="FILE", help="Like --ids-from, but read keys."),
+]
+_SubjectOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--subject",
+        metavar="SUBJECT",
+        help="Erase all documents that name this subject, such as user:42. May be repeated.",
+    ),
+]
+_SubjectsFromOption = Annotated[
+    list[Path] | None,
+    typer.Option(parser=path, metavar="FILE", help="Like --ids-from, but read subjects."),
+]
+_AllOption = Annotated[
+    bool, typer.Option("--all", help="Erase all documents of the tenant. Needs --yes.")
+]
+_ReceiptOption = Annotated[
+    list[Path] | None,
+    typer.Option(
+        "--receipt",
+        parser=path,
+        metavar="FILE",
+        help="Repeat the erasures in this file or directory of receipts, from this command or "
+        "the HTTP API. Later documents are spared. May be repeated.",
+    ),
+]
+_BackupOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--backup",
+        parser=location,
+        metavar="TARGET",
+        help="Then update this existing backup, which removes the content from it. May be "
+        "repeated.",
+    ),
+]
+_DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only show what would be erased.")]
+_UnattributedOkOption = Annotated[
+    bool,
+    typer.Option(
+        "--unattributed-ok",
+        help="With --all, accept that documents which name no tenant are not erased.",
+    ),
+]
+_GenerationOption = Annotated[
+    int | None,
+    typer.Option(
+        min=0,
+        metavar="NUMBER",
+        help="For a single key, erase only this generation and earlier ones. Use it to repeat "
+        "an erasure, because the key may have a new document by then.",
+    ),
+]
+_TimeoutSOption = Annotated[
+    float,
+    typer.Option(
+        min=0,
+        metavar="SECONDS",
+        help="How long to wait for the nodes to finish erasing, and for a followed backup.",
+    ),
+]
+_FormatOption = Annotated[
+    ListFormat | None,
+    typer.Option("--format", help="Format of the lists (default: detect it where possible)."),
+]
+_ColumnOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME", help="Column or field of the lists (default: id, key or subject)."
+    ),
+]
+
+
 @needs(Privilege.ROOT)
 def erase(
     call: Invocation,
-    ids: Annotated[
-        list[str] | None, typer.Argument(metavar="[ID]...", help="Document ids.")
-    ] = None,
-    keys: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--key",
-            metavar="KEY",
-            help="Select a document by its key (as in `stele put --key`). May be repeated.",
-        ),
-    ] = None,
-    ids_from: Annotated[
-        list[Path] | None,
-        typer.Option(
-            parser=path,
-            metavar="FILE",
-            help="Read ids from a file, or from standard input if FILE is -. The file may have one "
-            "id per line, or be CSV or JSON.",
-        ),
-    ] = None,
-    keys_from: Annotated[
-        list[Path] | None,
-        typer.Option(parser=path, metavar="FILE", help="Like --ids-from, but read keys."),
-    ] = None,
-    subjects: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--subject",
-            metavar="SUBJECT",
-            help="Erase all documents that name this subject, such as user:42. May be repeated.",
-        ),
-    ] = None,
-    subjects_from: Annotated[
-        list[Path] | None,
-        typer.Option(parser=path, metavar="FILE", help="Like --ids-from, but read subjects."),
-    ] = None,
+    ids: _IdsArgument = None,
+    keys: _KeyOption = None,
+    ids_from: _IdsFromOption = None,
+    keys_from: _KeysFromOption = None,
+    subjects: _SubjectOption = None,
+    subjects_from: _SubjectsFromOption = None,
     tenant: TenantOption = "",
-    whole_tenant: Annotated[
-        bool, typer.Option("--all", help="Erase all documents of the tenant. Needs --yes.")
-    ] = False,
-    receipts: Annotated[
-        list[Path] | None,
-        typer.Option(
-            "--receipt",
-            parser=path,
-            metavar="FILE",
-            help="Repeat the erasures in this file or directory of receipts, from this command or "
-            "the HTTP API. Later documents are spared. May be repeated.",
-        ),
-    ] = None,
-    backups: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--backup",
-            parser=location,
-            metavar="TARGET",
-            help="Then update this existing backup, which removes the content from it. May be "
-            "repeated.",
-        ),
-    ] = None,
+    whole_tenant: _AllOption = False,
+    receipts: _ReceiptOption = None,
+    backups: _BackupOption = None,
     key_file: BackupKeyOption = None,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only show what would be erased.")
-    ] = False,
+    dry_run: _DryRunOption = False,
     yes: Annotated[bool, typer.Option("--yes", help="Confirm --all.")] = False,
     missing_ok: MissingOkOption = False,
-    unattributed_ok: Annotated[
-        bool,
-        typer.Option(
-            "--unattributed-ok",
-            help="With --all, accept that documents which name no tenant are not erased.",
-        ),
-    ] = False,
-    generation: Annotated[
-        int | None,
-        typer.Option(
-            min=0,
-            metavar="NUMBER",
-            help="For a single key, erase only this generation and earlier ones. Use it to repeat "
-            "an erasure, because the key may have a new document by then.",
-        ),
-    ] = None,
-    timeout_s: Annotated[
-        float,
-        typer.Option(
-            min=0,
-            metavar="SECONDS",
-            help="How long to wait for the nodes to finish erasing, and for a followed backup.",
-        ),
-    ] = _DEFAULT_TIMEOUT_S,
-    file_format: Annotated[
-        ListFormat | None,
-        typer.Option("--format", help="Format of the lists (default: detect it where possible)."),
-    ] = None,
-    column: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME", help="Column or field of the lists (default: id, key or subject)."
-        ),
-    ] = None,
+    unattributed_ok: _UnattributedOkOption = False,
+    generation: _GenerationOption = None,
+    timeout_s: _TimeoutSOption = _DEFAULT_TIMEOUT_S,
+    file_format: _FormatOption = None,
+    column: _ColumnOption = None,
     encoding: EncodingOption = None,
 ) -> None:
     """Erase documents, a subject or a tenant from every node's files now, and print a receipt.
@@ -182,6 +195,13 @@ def erase(
         if not dry_run:
             erasure.backups.append(BackupErasure(backup, [f"{backup} has not been updated."]))
     error = _run(call, erasure, timeout_s) or _clean_backups(call, erasure, backup_keys)
+    _print_receipt(call, selection, erasure, error)
+
+
+def _print_receipt(
+    call: Invocation, selection: Selection, erasure: Erasure, error: CommandError | None
+) -> None:
+    """Print the receipt, and then fail if the erasure has, or is incomplete."""
     receipt = erasure.build_receipt()
     repeat = _advise_on_repeating(call, selection, receipt)
     last_step = repeat if advice.is_worth_repeating(receipt) else ""

@@ -65,64 +65,72 @@ class _ExportCounts(msgspec.Struct):
     tenants_lost: int = 0
 
 
+_TargetArgument = Annotated[
+    Path,
+    typer.Argument(
+        metavar="TARGET", help="A new file or directory, or - for standard output.", parser=path
+    ),
+]
+_FromOption = Annotated[
+    str | None,
+    typer.Option(
+        "--from",
+        metavar="BACKUP",
+        help="Read this backup instead of the cluster.",
+        parser=location,
+    ),
+]
+_FormatOption = Annotated[
+    ExportFormat | None,
+    typer.Option("--format", help="Output format (default: from TARGET's extension)."),
+]
+_WithIdsOption = Annotated[
+    bool,
+    typer.Option(
+        "--with-ids",
+        help="Include each document's id and timestamps, so that `stele load` can preserve them.",
+    ),
+]
+_ExcelOption = Annotated[
+    bool,
+    typer.Option(
+        "--excel",
+        help="Write CSV for a spreadsheet: with a byte-order mark, and an apostrophe before "
+        "each cell that could become a number or a date. Formulas always get one.",
+    ),
+]
+_TenantOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--tenant",
+        metavar="NAME",
+        help="Export only this tenant's documents; '' is the default tenant (default: all "
+        "tenants, or with --subject the default tenant).",
+    ),
+]
+_SubjectOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--subject",
+        metavar="SUBJECT",
+        help="Export only the documents of this person, such as user:42.",
+    ),
+]
+
+
 @needs(Privilege.ROOT)
 def export(
     call: Invocation,
-    target: Annotated[
-        Path,
-        typer.Argument(
-            metavar="TARGET", help="A new file or directory, or - for standard output.", parser=path
-        ),
-    ],
-    source: Annotated[
-        str | None,
-        typer.Option(
-            "--from",
-            metavar="BACKUP",
-            help="Read this backup instead of the cluster.",
-            parser=location,
-        ),
-    ] = None,
+    target: _TargetArgument,
+    source: _FromOption = None,
     key_file: BackupKeyOption = None,
-    file_format: Annotated[
-        ExportFormat | None,
-        typer.Option("--format", help="Output format (default: from TARGET's extension)."),
-    ] = None,
-    with_ids: Annotated[
-        bool,
-        typer.Option(
-            "--with-ids",
-            help="Include each document's id and timestamps, so that `stele load` can preserve "
-            "them.",
-        ),
-    ] = False,
-    excel: Annotated[
-        bool,
-        typer.Option(
-            "--excel",
-            help="Write CSV for a spreadsheet: with a byte-order mark, and an apostrophe before "
-            "each cell that could become a number or a date. Formulas always get one.",
-        ),
-    ] = False,
+    file_format: _FormatOption = None,
+    with_ids: _WithIdsOption = False,
+    excel: _ExcelOption = False,
     since: SinceOption = None,
     until: UntilOption = None,
-    tenants: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--tenant",
-            metavar="NAME",
-            help="Export only this tenant's documents; '' is the default tenant (default: all "
-            "tenants, or with --subject the default tenant).",
-        ),
-    ] = None,
-    subjects: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--subject",
-            metavar="SUBJECT",
-            help="Export only the documents of this person, such as user:42.",
-        ),
-    ] = None,
+    tenants: _TenantOption = None,
+    subjects: _SubjectOption = None,
 ) -> None:
     """Export documents to files.
 

@@ -24,77 +24,84 @@ from cluster.local.foreground import PORT_DEFAULT
 from cluster.secure.plan import parse_certificate_names
 from kvnode.config.ports import PORT_MAX
 
+_NodeFileArgument = Annotated[
+    Path | None,
+    typer.Argument(
+        metavar="[FILE]",
+        help="Node file from `stele add` or `stele cluster new`, for a host that joins others.",
+    ),
+]
+_BackupOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TARGET",
+        help="Keep an encrypted backup in this directory or s3://BUCKET/PREFIX. Unless "
+        "/etc/stele/s3.env exists, the AWS_* variables are saved there.",
+    ),
+]
+_NameOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="HOST",
+        help="Host name or IP address by which other machines reach the node. Implies "
+        "--public, and replaces the earlier names. May be repeated.",
+    ),
+]
+_BackupKeyOption = Annotated[
+    Path | None,
+    typer.Option("--backup-key", metavar="FILE", help="Restore the backup with this recovery key."),
+]
+_CaKeyOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--ca-key",
+        metavar="FILE",
+        help="For a restore, the saved ca.key. Applications then keep their tokens and ca.crt.",
+    ),
+]
+_AdvertiseOption = Annotated[
+    str | None, typer.Option(metavar="HOST", help="For a restore, as for `stele serve`.")
+]
+_AloneOption = Annotated[bool, typer.Option("--alone", help="For a restore, as for `stele serve`.")]
+_TakeOverOption = Annotated[
+    bool,
+    typer.Option("--take-over", help="Let --backup replace the backup that followed so far."),
+]
+_PublicOption = Annotated[
+    bool | None,
+    typer.Option(help="Listen on all IPv4 addresses instead of loopback.", show_default=False),
+]
+_PortOption = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        max=PORT_MAX - 2,
+        metavar="PORT",
+        help=f"HTTP port (default: {PORT_DEFAULT}). The node also uses the next two ports.",
+    ),
+]
+_ConfigOption = Annotated[Path | None, typer.Option(metavar="FILE", help="As for `stele serve`.")]
+_DryRunOption = Annotated[
+    bool, typer.Option("--dry-run", help="Run the checks, and only show the changes.")
+]
+
 
 def install(
     call: Reporter,
-    node_file: Annotated[
-        Path | None,
-        typer.Argument(
-            metavar="[FILE]",
-            help="Node file from `stele add` or `stele cluster new`, for a host that joins others.",
-        ),
-    ] = None,
-    backup: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TARGET",
-            help="Keep an encrypted backup in this directory or s3://BUCKET/PREFIX. Unless "
-            "/etc/stele/s3.env exists, the AWS_* variables are saved there.",
-        ),
-    ] = None,
-    name: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="HOST",
-            help="Host name or IP address by which other machines reach the node. Implies "
-            "--public, and replaces the earlier names. May be repeated.",
-        ),
-    ] = None,
-    key_file: Annotated[
-        Path | None,
-        typer.Option(
-            "--backup-key", metavar="FILE", help="Restore the backup with this recovery key."
-        ),
-    ] = None,
-    ca_key_file: Annotated[
-        Path | None,
-        typer.Option(
-            "--ca-key",
-            metavar="FILE",
-            help="For a restore, the saved ca.key. Applications then keep their tokens and ca.crt.",
-        ),
-    ] = None,
-    advertise: Annotated[
-        str | None, typer.Option(metavar="HOST", help="For a restore, as for `stele serve`.")
-    ] = None,
-    alone: Annotated[
-        bool, typer.Option("--alone", help="For a restore, as for `stele serve`.")
-    ] = False,
-    take_over: Annotated[
-        bool,
-        typer.Option("--take-over", help="Let --backup replace the backup that followed so far."),
-    ] = False,
-    public: Annotated[
-        bool | None,
-        typer.Option(help="Listen on all IPv4 addresses instead of loopback.", show_default=False),
-    ] = None,
-    port: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            max=PORT_MAX - 2,
-            metavar="PORT",
-            help=f"HTTP port (default: {PORT_DEFAULT}). The node also uses the next two ports.",
-        ),
-    ] = None,
-    config: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="As for `stele serve`.")
-    ] = None,
+    node_file: _NodeFileArgument = None,
+    backup: _BackupOption = None,
+    name: _NameOption = None,
+    key_file: _BackupKeyOption = None,
+    ca_key_file: _CaKeyOption = None,
+    advertise: _AdvertiseOption = None,
+    alone: _AloneOption = False,
+    take_over: _TakeOverOption = False,
+    public: _PublicOption = None,
+    port: _PortOption = None,
+    config: _ConfigOption = None,
     interval_s: IntervalOption = None,
     allows_same_disk: AllowSameDiskOption = False,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Run the checks, and only show the changes.")
-    ] = False,
+    dry_run: _DryRunOption = False,
     # stele.pyz runs the checks from a temporary copy of the program.
     program: Annotated[Path | None, typer.Option(hidden=True)] = None,
 ) -> None:

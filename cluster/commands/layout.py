@@ -88,35 +88,41 @@ def show_layout(
         raise typer.Exit(EXIT_DEGRADED)
 
 
+_AddOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NODE",
+        help="Create and start this node. It joins when the change is committed.",
+    ),
+]
+_ZoneOption = Annotated[
+    str | None,
+    typer.Option(help="Zone of the new nodes (default: the zone with the fewest nodes)."),
+]
+_RemoveOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NODE",
+        help="Remove this node when the change is committed.",
+        autocompletion=autocomplete_node_id,
+    ),
+]
+_WeightOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NODE=W",
+        help="Set a node's relative share of the data, such as a1=2. A number without NODE= "
+        "applies to the nodes given with --add.",
+    ),
+]
+
+
 def stage(
     call: Invocation,
-    add: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NODE",
-            help="Create and start this node. It joins when the change is committed.",
-        ),
-    ] = None,
-    zone: Annotated[
-        str | None,
-        typer.Option(help="Zone of the new nodes (default: the zone with the fewest nodes)."),
-    ] = None,
-    remove: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NODE",
-            help="Remove this node when the change is committed.",
-            autocompletion=autocomplete_node_id,
-        ),
-    ] = None,
-    weight: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NODE=W",
-            help="Set a node's relative share of the data, such as a1=2. A number without NODE= "
-            "applies to the nodes given with --add.",
-        ),
-    ] = None,
+    add: _AddOption = None,
+    zone: _ZoneOption = None,
+    remove: _RemoveOption = None,
+    weight: _WeightOption = None,
     region: RegionOption = None,
 ) -> None:
     """Prepare to add, remove or reweight nodes, without moving data yet.

@@ -62,68 +62,75 @@ def content_limit_bytes(cluster: Cluster) -> int:
     return limit
 
 
+_FileArgument = Annotated[
+    Path | None,
+    typer.Argument(metavar="[FILE]", help="File to store (default: standard input).", parser=path),
+]
+_BinaryOption = Annotated[
+    bool,
+    typer.Option("--binary", help="Store the bytes unchanged, without reading them as text."),
+]
+_EmptyOption = Annotated[bool, typer.Option("--empty", help="Allow an empty or blank document.")]
+_TtlOption = Annotated[
+    int | None, typer.Option(metavar="SECONDS", help="TTL: seconds until the document expires.")
+]
+_KeyOption = Annotated[
+    str | None,
+    typer.Option(
+        help="The document's key. Repeating the command with the same key does not create a "
+        "duplicate.",
+        callback=decode_key_as_utf_8,
+    ),
+]
+_SubjectOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--subject",
+        metavar="SUBJECT",
+        help="A person whose data the document holds, such as user:42, for `stele erase "
+        "--subject`. May be repeated.",
+    ),
+]
+_HomeOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="REGION",
+        help="Region whose majority alone decides a take of the document. Without a home, a "
+        "take needs every region.",
+    ),
+]
+_ReuseOption = Annotated[
+    bool,
+    typer.Option(
+        "--reuse",
+        help="Set --key even if it had a document that has expired, or that was deleted or "
+        "taken (with documents.reuse_deleted_keys). A live document is never replaced.",
+    ),
+]
+_CreateOnlyOption = Annotated[
+    bool,
+    typer.Option(
+        "--create-only",
+        help="Like --reuse, but fail if the key has a live document, even one with the same "
+        "content. At most one of several racing commands succeeds.",
+    ),
+]
+
+
 @needs(Privilege.ROOT)
 def put(
     call: DocumentInvocation,
-    file: Annotated[
-        Path | None,
-        typer.Argument(
-            metavar="[FILE]", help="File to store (default: standard input).", parser=path
-        ),
-    ] = None,
+    file: _FileArgument = None,
     encoding: EncodingOption = None,
-    binary: Annotated[
-        bool,
-        typer.Option("--binary", help="Store the bytes unchanged, without reading them as text."),
-    ] = False,
+    binary: _BinaryOption = False,
     media_type: MediaTypeOption = None,
-    empty: Annotated[
-        bool, typer.Option("--empty", help="Allow an empty or blank document.")
-    ] = False,
-    ttl: Annotated[
-        int | None, typer.Option(metavar="SECONDS", help="TTL: seconds until the document expires.")
-    ] = None,
-    key: Annotated[
-        str | None,
-        typer.Option(
-            help="The document's key. Repeating the command with the same key does not create a "
-            "duplicate.",
-            callback=decode_key_as_utf_8,
-        ),
-    ] = None,
-    subjects: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--subject",
-            metavar="SUBJECT",
-            help="A person whose data the document holds, such as user:42, for `stele erase "
-            "--subject`. May be repeated.",
-        ),
-    ] = None,
-    home: Annotated[
-        str | None,
-        typer.Option(
-            metavar="REGION",
-            help="Region whose majority alone decides a take of the document. Without a home, a "
-            "take needs every region.",
-        ),
-    ] = None,
-    reuse: Annotated[
-        bool,
-        typer.Option(
-            "--reuse",
-            help="Set --key even if it had a document that has expired, or that was deleted or "
-            "taken (with documents.reuse_deleted_keys). A live document is never replaced.",
-        ),
-    ] = False,
-    create_only: Annotated[
-        bool,
-        typer.Option(
-            "--create-only",
-            help="Like --reuse, but fail if the key has a live document, even one with the same "
-            "content. At most one of several racing commands succeeds.",
-        ),
-    ] = False,
+    empty: _EmptyOption = False,
+    ttl: _TtlOption = None,
+    key: _KeyOption = None,
+    subjects: _SubjectOption = None,
+    home: _HomeOption = None,
+    reuse: _ReuseOption = False,
+    create_only: _CreateOnlyOption = False,
 ) -> None:
     """Create a document, and print its id.
 

@@ -29,55 +29,63 @@ from kvnode.views.backup import StoredNamesRequest
 from kvnode.views.formatting import format_list
 from kvnode.views.recovery import TIME_MS_MAX, RecoveriesRequest, RecoverySelection
 
+_DocumentArgument = Annotated[
+    str | None,
+    typer.Argument(metavar="ID", help="Id of the deleted document."),
+]
+_TenantOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="Tenant that owns the documents (secure clusters only). With --since and without "
+        "--subject, the default is all tenants.",
+    ),
+]
+_SinceOption = Annotated[
+    Time | None,
+    typer.Option(
+        "--since",
+        metavar="TIME",
+        help=f"Recover the documents that were deleted at or after this time, {TIME_EXAMPLES}.",
+        parser=past_time,
+    ),
+]
+_UntilOption = Annotated[
+    Time | None,
+    typer.Option(
+        "--until",
+        metavar="TIME",
+        help="With --since, only those deleted before this time.",
+        parser=past_time,
+    ),
+]
+_SubjectOption = Annotated[
+    str | None, typer.Option(help="With --since, only this subject's documents.")
+]
+_WithKeysOption = Annotated[
+    bool,
+    typer.Option(
+        "--with-keys",
+        help="Put a document that had a key under that key again, and erase its copies from "
+        "earlier runs. This needs the setting documents.reuse_deleted_keys.",
+    ),
+]
+_DryRunOption = Annotated[
+    bool, typer.Option("--dry-run", help="With --since, only show what would be recovered.")
+]
+
 
 @needs(Privilege.SERVICE_CONTROL)
 def recover(
     call: Invocation,
-    document: Annotated[
-        str | None,
-        typer.Argument(metavar="ID", help="Id of the deleted document."),
-    ] = None,
+    document: _DocumentArgument = None,
     key: DocumentKeyOption = None,
-    tenant: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME",
-            help="Tenant that owns the documents (secure clusters only). With --since and without "
-            "--subject, the default is all tenants.",
-        ),
-    ] = None,
-    since: Annotated[
-        Time | None,
-        typer.Option(
-            "--since",
-            metavar="TIME",
-            help=f"Recover the documents that were deleted at or after this time, {TIME_EXAMPLES}.",
-            parser=past_time,
-        ),
-    ] = None,
-    until: Annotated[
-        Time | None,
-        typer.Option(
-            "--until",
-            metavar="TIME",
-            help="With --since, only those deleted before this time.",
-            parser=past_time,
-        ),
-    ] = None,
-    subject: Annotated[
-        str | None, typer.Option(help="With --since, only this subject's documents.")
-    ] = None,
-    with_keys: Annotated[
-        bool,
-        typer.Option(
-            "--with-keys",
-            help="Put a document that had a key under that key again, and erase its copies from "
-            "earlier runs. This needs the setting documents.reuse_deleted_keys.",
-        ),
-    ] = False,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="With --since, only show what would be recovered.")
-    ] = False,
+    tenant: _TenantOption = None,
+    since: _SinceOption = None,
+    until: _UntilOption = None,
+    subject: _SubjectOption = None,
+    with_keys: _WithKeysOption = False,
+    dry_run: _DryRunOption = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --since, do not ask.")] = False,
 ) -> None:
     """Copy a deleted document's content into a new document, and print the new id.

@@ -33,25 +33,28 @@ from kvnode.views.formatting import format_count, format_list
 from kvnode.views.nodes import AdminJobProgress
 from kvnode.views.pasting import ADVICE_FOR_DATABASE_OF_POD, advice_to_take_back
 
+_InPlaceOption = Annotated[
+    bool,
+    typer.Option(
+        "--in-place", help="Rebuild running nodes from their peers, without stopping them."
+    ),
+]
+_AllowSecondTakesOption = Annotated[
+    bool,
+    typer.Option(
+        "--allow-second-takes",
+        help="Replace most replicas of a region that was not declared gone. Its last takes may "
+        "then succeed again.",
+    ),
+]
+
 
 @needs(Privilege.SERVICE_CONTROL)
 def replace(
     call: Invocation,
     nodes: NodesArgument,
-    in_place: Annotated[
-        bool,
-        typer.Option(
-            "--in-place", help="Rebuild running nodes from their peers, without stopping them."
-        ),
-    ] = False,
-    allows_second_takes: Annotated[
-        bool,
-        typer.Option(
-            "--allow-second-takes",
-            help="Replace most replicas of a region that was not declared gone. Its last takes may "
-            "then succeed again.",
-        ),
-    ] = False,
+    in_place: _InPlaceOption = False,
+    allows_second_takes: _AllowSecondTakesOption = False,
     wait: WaitOption = True,
 ) -> None:
     """Rebuild nodes from their peers after a disk has failed or may be corrupt.

@@ -21,46 +21,53 @@ from cluster.install.units import (
 )
 from kvnode.config.ports import PORT_MAX
 
+_FileArgument = Annotated[
+    Path | None,
+    typer.Argument(
+        metavar="[FILE]",
+        help=f"Path of the node file on the host (default: {DEFAULT_NODE_FILE}), or of the "
+        f"follower's operator file (default: {FOLLOWER_OPERATOR_FILE}).",
+    ),
+]
+_ServeOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--serve",
+        metavar="DIR",
+        readable=False,
+        help=f"Run `stele serve DIR --secure`, for example in {DATA_DIRECTORY}.",
+    ),
+]
+_BackupOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TARGET",
+        help="Keep a backup in this directory or s3://BUCKET/PREFIX up to date. Without "
+        "--serve, the unit runs only the follower, for a cluster on several hosts.",
+    ),
+]
+_PortOption = Annotated[
+    int | None,
+    typer.Option(min=1, max=PORT_MAX - 2, metavar="PORT", help="As for `stele serve`."),
+]
+_ConfigOption = Annotated[
+    Path | None, typer.Option(metavar="FILE", readable=False, help="As for `stele serve`.")
+]
+_CaKeyOption = Annotated[
+    Path | None, typer.Option(metavar="FILE", readable=False, help="As for `stele serve`.")
+]
+
 
 def unit(
     call: Reporter,
-    file: Annotated[
-        Path | None,
-        typer.Argument(
-            metavar="[FILE]",
-            help=f"Path of the node file on the host (default: {DEFAULT_NODE_FILE}), or of the "
-            f"follower's operator file (default: {FOLLOWER_OPERATOR_FILE}).",
-        ),
-    ] = None,
-    directory: Annotated[
-        Path | None,
-        typer.Option(
-            "--serve",
-            metavar="DIR",
-            readable=False,
-            help=f"Run `stele serve DIR --secure`, for example in {DATA_DIRECTORY}.",
-        ),
-    ] = None,
-    backup: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TARGET",
-            help="Keep a backup in this directory or s3://BUCKET/PREFIX up to date. Without "
-            "--serve, the unit runs only the follower, for a cluster on several hosts.",
-        ),
-    ] = None,
-    port: Annotated[
-        int | None,
-        typer.Option(min=1, max=PORT_MAX - 2, metavar="PORT", help="As for `stele serve`."),
-    ] = None,
+    file: _FileArgument = None,
+    directory: _ServeOption = None,
+    backup: _BackupOption = None,
+    port: _PortOption = None,
     public: Annotated[bool, typer.Option("--public", help="As for `stele serve`.")] = False,
-    config: Annotated[
-        Path | None, typer.Option(metavar="FILE", readable=False, help="As for `stele serve`.")
-    ] = None,
+    config: _ConfigOption = None,
     interval_s: IntervalOption = None,
-    ca_key: Annotated[
-        Path | None, typer.Option(metavar="FILE", readable=False, help="As for `stele serve`.")
-    ] = None,
+    ca_key: _CaKeyOption = None,
 ) -> None:
     """Print a systemd unit for this host's nodes, `stele serve` or a backup's follower.
 

@@ -146,6 +146,7 @@ WALL_CLOCK_READERS = {
         kvnode.storage.directory._truncate_or_replace kvnode.storage.__main__
     """,
 }
+COMMAND_LINES_MAX = 70
 #: The files in ``tests/unit`` that test no single module or folder.
 CROSS_CUTTING_TESTS = """
     kvnode/test_large_records.py kvnode/test_memory_limit.py kvnode/test_unsupported_records.py
@@ -256,6 +257,18 @@ def test_each_folder_of_the_command_has_one_place_in_the_order(imports):
         if all(name.startswith("cluster.") for name in pair)
     ]
     assert find_cycle([(a, b) for a, b in ours if a != b]) == []
+
+
+def test_no_function_of_a_command_is_long(modules):
+    """A command parses and prints. Its options count too, so declare long ones above it."""
+    assert [
+        f"{module}.{node.name}"
+        for module, tree in modules.items()
+        if within(module, ["cluster.commands"])
+        for node in ast.walk(tree)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and node.end_lineno - node.lineno >= COMMAND_LINES_MAX
+    ] == []
 
 
 def test_nodes_and_document_services_do_not_import_the_cli(imports):

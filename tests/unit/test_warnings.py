@@ -65,7 +65,7 @@ REASONS = {
         commands.recover_period.recover_period
     """,
     "A load drops only the fields that --column or --ignore excludes, and keeps its input.": """
-        commands.load.load
+        commands.load._load
     """,
     "The operator has chosen this: the tenant, the number of hosts, or their zones.": """
         commands.hosts._too_few_copies_warnings commands.layout._warn_about_zone_imbalance

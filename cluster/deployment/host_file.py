@@ -41,6 +41,8 @@ class HostFile(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: The followed backup, as a URL or an absolute path.
     backup: str | None = None
     interval_s: float | None = None
+    #: The directory into which the service moves its keys (``cluster.serving.key_move``).
+    keys: Path | None = None
     #: The mount points without which a service must not start.
     disks: tuple[Path, ...] = ()
     #: The SHA-256 of the unit that was generated from the other fields.

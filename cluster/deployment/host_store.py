@@ -83,7 +83,7 @@ def read_own(directory: Path) -> HostFile:
         return migration.read_options_record(read_text(directory / migration.OPTIONS_RECORD))
     with suppress(ConfigError, ValueError):
         host = HostFile.parse(read_text(directory / _OWN_FILE))
-        return replace(host, supervisor=Supervisor.TERMINAL)
+        return replace(host, supervisor=Supervisor.TERMINAL, keys=None)
     return _NO_FILE
 
 

@@ -21,6 +21,8 @@ DATA_DIRECTORY: Final = Path("/var/lib/stele")
 S3_FILE: Final = Path("/etc/stele/s3.env")
 #: See ``cluster.deployment.host_store``.
 HOST_FILE: Final = Path("/etc/stele/host.json")
+#: The keys of a first host. It belongs to the service.
+KEYS_DIRECTORY: Final = Path("/etc/stele/keys")
 #: A timer renews each token file in here.
 TOKENS_DIRECTORY: Final = Path("/etc/stele/tokens")
 UNITS_DIRECTORY: Final = Path("/etc/systemd/system")

@@ -128,6 +128,15 @@ def check_node(served: HostFile, own: ClusterSettings | None, *, is_started: boo
             f"the user {SERVICE_USER} cannot read {served.config}, which each start needs. Move it "
             "to /etc/stele, with the mode 0644."
         )
+    if (
+        served.keys
+        and exists(served.keys.parent)
+        and not service_can_access(served.keys.parent, os.X_OK)
+    ):
+        raise UsageError(
+            f"the user {SERVICE_USER} cannot enter {served.keys.parent}, which gets its keys. Run "
+            f"`chmod o+x {served.keys.parent}`."
+        )
     port = own.node[0].http_port if own else served.port or PORT_DEFAULT
     if served.port not in (None, port):
         raise UsageError(f"the node in {served.directory} has the port {port}. Pass --port {port}.")

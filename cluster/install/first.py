@@ -23,10 +23,12 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.install import changes, checks, service, units
 from cluster.install.changes import Change
-from cluster.install.users import service_can_access
+from cluster.install.users import acting_as_owner_of, service_can_access
 from cluster.local.credentials import authority_file
+from cluster.serving import key_move
 from kvnode.runtime.paths import exists
 from kvnode.topology.settings import host_and_port
+from kvnode.views.formatting import format_list
 from kvnode.views.nodes import AWAITING_FOLLOWER_REASON
 
 
@@ -119,7 +121,10 @@ class FirstHost:
     def _start(self) -> Iterator[Change]:
         timers = units.timer_units(str(self._program), self.cluster, self._served.backup)
         yield from changes.directory(TOKENS_DIRECTORY)
-        for name, text in timers.items():
+        assert self._served.keys is not None
+        yield from changes.service_directory(self._served.keys)
+        for name, text in (timers | units.drop_ins(self._served)).items():
+            yield from changes.directory((UNITS_DIRECTORY / name).parent)
             yield from changes.file(UNITS_DIRECTORY / name, text)
         start = service.Start()
         yield from start.with_unit(
@@ -149,6 +154,16 @@ class FirstHost:
             yield self._stele("backup", "--unfollow")
         if self._served.backup:
             yield Change("wait until the backup is up to date", wait_until_backed_up)
+        yield Change(f"check that the keys are in {self._served.keys}", self._require_moved_keys)
+
+    def _require_moved_keys(self) -> None:
+        with acting_as_owner_of(self.cluster):
+            unmoved = key_move.list_unmoved(ClusterDirectory(self.cluster))
+        if unmoved:
+            raise CommandError(
+                f"the node serves, but has not moved {format_list([*map(str, unmoved)])} off the "
+                "data's disk. `journalctl -u stele` shows why. Fix that, and install again."
+            )
 
     def _stele(self, *words: str) -> Change:
         run = partial(

@@ -14,6 +14,7 @@ from cluster.deployment.paths import (
     DATA_DIRECTORY,
     DEFAULT_NODE_FILE,
     DEFAULTS_FILE,
+    KEYS_DIRECTORY,
     PROGRAM_LINK,
     UNITS_DIRECTORY,
     format_variables,
@@ -46,7 +47,7 @@ def choose_host(
             "no backup given. Pass --backup with a directory on another disk or "
             "s3://BUCKET/PREFIX, or pass this host's node file."
         )
-    host = replace(old or HostFile(supervisor=Supervisor.SYSTEMD), **kept)
+    host = replace(old or HostFile(supervisor=Supervisor.SYSTEMD), keys=KEYS_DIRECTORY, **kept)
     served = units.describe_service(host.directory or DATA_DIRECTORY, host)
     return FirstHost(program, served, old, once)
 

@@ -202,6 +202,18 @@ def timer_units(program: str, directory: Path, backup: str | None) -> dict[str, 
     }
 
 
+def drop_ins(host: HostFile) -> dict[str, str]:
+    """Return the drop-ins of a host that runs ``stele serve``, by their path among the units.
+
+    A rollback to a release that does not move keys replaces the units, but the keys stay moved.
+    """
+    text = (
+        "# The node renews its certificates here. `stele install` replaces this file.\n\n"
+        f"[Service]\nReadWritePaths={_quote(f'-{host.keys}')}\n"
+    )
+    return {f"{name}.service.d/stele-keys.conf": text for name in ("stele", "stele-check")}
+
+
 def _access_to_data(directory: Path) -> list[str]:
     if not directory.is_relative_to(DATA_DIRECTORY):
         return [f"ReadWritePaths={_quote(str(directory))}"]

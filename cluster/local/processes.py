@@ -246,7 +246,9 @@ def node_command(var: ClusterDirectory, node: str) -> list[str]:
     """Return the command line that runs a node of a local cluster."""
     is_secure = exists(var.node_file(node)) and read_cluster_file(var.cluster_file).secure
     file = var.node_file(node) if is_secure else var.cluster_file
-    files = ("--cluster-file", str(file.resolve()))
+    # The node finds the cluster's directory above its node file, whose directory may be a link.
+    path = var.root.resolve() / file.relative_to(var.root) if is_secure else file.resolve()
+    files = ("--cluster-file", str(path))
     secret = ("--secret-file", str(var.secret_file.resolve()))
     return [*python_command("kvnode", "run"), *files, *secret, *_node_command_arguments(var, node)]
 

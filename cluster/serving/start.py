@@ -14,6 +14,7 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.local import first_host, foreground
 from cluster.local.foreground import ServeOptions
+from cluster.serving import key_move
 from cluster.terminal import Report, print_stderr
 from kvnode.topology.settings import NodeSettings
 
@@ -94,11 +95,14 @@ def prepare(
     """Create, check or restore the directory, and write its host file. Raises CommandError."""
     # A node that has turned back into this command (``foreground``, rule 6) ignored its children.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    key_move.require_linked_keys(var)
     if backup.target is None:
         prepare_node = first_host.prepare if var.has_grown else foreground.prepare
         ready = Prepared(prepare_node(var, options, print_stderr), options)
     else:
         ready = _prepare_with_backup(var, options, backup.target, backup, progress)
+    if keys := var.host.keys:
+        _move_keys(var, keys)
     host = HostFile(
         supervisor=Supervisor.TERMINAL,
         public=options.public,
@@ -114,6 +118,18 @@ def prepare(
             "the next start."
         )
     return ready._replace(follower=[*ready.follower, *host.interval_options()])
+
+
+def _move_keys(var: ClusterDirectory, keys: Path) -> None:
+    try:
+        if key_move.list_unmoved(var):
+            with var.lock_cluster_files():
+                key_move.move_keys(var, keys)
+    except (OSError, UsageError) as error:
+        print_stderr(
+            f"stele: some keys are still on the data's disk, and not in {keys}: "
+            f"{str(error).rstrip('.')}. Fix that, and run `stele install`."
+        )
 
 
 def _prepare_with_backup(

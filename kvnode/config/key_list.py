@@ -159,7 +159,8 @@ def key_placement_findings(node: str, key_file: Path, directory: Path) -> list[F
     except OSError:
         # A credential may come from elsewhere.
         return []
-    kind = "local" if key_file.name == LOCAL_SECRET_FILE else "host"
+    is_local = key_file.name == LOCAL_SECRET_FILE and directory.is_relative_to(key_file.parent)
+    kind = "local" if is_local else "host"
     return [make_finding("node-key-beside-data", node, file=str(source or key_file), kind=kind)]
 
 

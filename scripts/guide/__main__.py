@@ -40,6 +40,7 @@ _SCENARIOS: Final[Mapping[str, Callable[[Setting], None]]] = {
     "rejections": faults.reject_installations,
     "kills": faults.kill_installations,
     "upgrade": upgrade.upgrade_last_release,
+    "upgrade-grown": upgrade.upgrade_grown_cluster,
 }
 
 

@@ -123,7 +123,7 @@ class Setting:
 
     def set_up_application(self, host: Machine, token_file: str = TOKEN_FILE) -> None:
         shutil.copy(host.path(token_file), self.office / "shop.token")
-        shutil.copy(host.path(_CA_FILE), self.office)
+        (self.office / "ca.crt").write_text(host.run(f"cat {_CA_FILE}"))
 
     def _application(self, stage: str, addresses: tuple[str, ...]) -> subprocess.Popen[str]:
         urls = [f"https://{address}:8080" for address in addresses or (FIRST,)]
@@ -141,9 +141,9 @@ class Setting:
         _finish(self._application(stage, addresses))
 
     @contextmanager
-    def load(self) -> Iterator[None]:
-        """Keep calling the first host with the client's defaults. No call may fail."""
-        with self._application("load", ()) as application:
+    def load(self, *addresses: str) -> Iterator[None]:
+        """Keep calling the hosts, or the first one, with the client's defaults. None may fail."""
+        with self._application("load", addresses) as application:
             assert application.stdout is not None
             first_line = application.stdout.readline()
             expect(first_line == "started\n", f"the load starts: {first_line}")

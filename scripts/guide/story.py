@@ -1,8 +1,10 @@
 """One application's way through the guide. It keeps its token, its CA and its data throughout."""
 
 import re
+import shlex
 from typing import Final
 
+from cluster.deployment.paths import KEYS_DIRECTORY
 from cluster.install.users import DEFAULT_UID
 from scripts.guide.machines import Machine
 from scripts.guide.setting import FIRST, TOKEN_FILE, Setting
@@ -22,6 +24,7 @@ _OTHER_UID_WARNING: Final = "the old host had another user id"
 def follow_guide(setting: Setting) -> None:
     """Install a host, test its timers, repair and restore it, grow it, and replace it."""
     host = install_first_host(setting)
+    check_copy_of_data(setting, host)
     check_timers(host)
     _check_failed_night(setting, host)
     setting.check_application("timers")
@@ -70,6 +73,29 @@ def install_first_host(setting: Setting) -> Machine:
     setting.set_up_application(host)
     setting.check_application("installation")
     return host
+
+
+def check_copy_of_data(setting: Setting, host: Machine) -> None:
+    """On a machine without the host's keys, its data opens neither a document nor the backup."""
+    search = "echo -n '1 Elm Street' | stele audit"
+    expect("Found the text" in host.run(f"{search} /var/lib/stele/nodes/a1", 1), "the audit works")
+    # In this mount namespace, the keys' directory is empty.
+    elsewhere = f"""
+        mount -t tmpfs empty {KEYS_DIRECTORY}
+        stele --cluster copy backup verify {setting.target} --backup-key copy/recovery.key
+        {search} copy/nodes/a1 --cluster copy
+        grep -rlE 'AGE-SECRET-KEY|PRIVATE KEY|'"$1" copy
+    """
+    printed = host.run(f"""
+        pid=$(systemctl show --value --property=MainPID stele); trap "kill -CONT $pid" EXIT
+        kill -STOP $pid; cp -a /var/lib/stele copy; kill -CONT $pid
+        secret=$(grep -oE '[0-9a-f]{{64}}' {KEYS_DIRECTORY}/cluster.secret)
+        unshare --mount bash -c {shlex.quote(elsewhere)} - "$secret" || echo "grep exited with $?"
+        rm -r copy
+    """)
+    words = " ".join(printed.split())
+    for text in ("cannot read the backup key", "lacks the node key", "grep exited with 1"):
+        expect(text in words and "Found the text" not in words, f"{text}:\n{printed}")
 
 
 def wait_until_healthy(host: Machine) -> None:

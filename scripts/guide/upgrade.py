@@ -22,13 +22,7 @@ _LIST_LOST_FILES: Final = """
 
 def upgrade_last_release(setting: Setting) -> None:
     """Go back and forth with ``install``, and with the command that only replaces the program."""
-    host = setting.new_host("first", FIRST)
-    shutil.copy(_earlier_installer(setting.supplies.cache), host.path("/root/earlier.pyz"))
-    (install,) = setting.guide("one-host.md", "Install")
-    host.run(install.replace(_NEW, _OLD))
-    host.run("\n".join(setting.guide("one-host.md", "Store and erase data")))
-    setting.set_up_application(host)
-    setting.check_application("last release")
+    host = _install_last_release(setting)
     old_version = host.run("stele --version")
 
     def check(stage: str, *, is_old: bool) -> None:
@@ -43,10 +37,12 @@ def upgrade_last_release(setting: Setting) -> None:
     with setting.load():
         story.run_without_warnings(host, upgrade)
     check("upgrade", is_old=False)
+    story.check_copy_of_data(setting, host)
     story.check_timers(host)
 
     host.run(f"{_OLD} install")
     check("rollback", is_old=True)
+    story.check_timers(host)
 
     host.run(f"{_NEW} /opt/stele")
     lost = host.run(_LIST_LOST_FILES)
@@ -64,6 +60,38 @@ def upgrade_last_release(setting: Setting) -> None:
     host.run("test ! -e /opt/stele/lib/python3.11")
     story.grow(setting, host)
     story.check_timers(host)
+
+
+def upgrade_grown_cluster(setting: Setting) -> None:
+    """Upgrade three hosts of the last release in turn, under load. The first one's keys move."""
+    first = _install_last_release(setting)
+    earlier = setting.supplies._replace(installer=_earlier_installer(setting.supplies.cache))
+    current, setting.supplies = setting.supplies, earlier
+    hosts = [first, *story.grow(setting, first)]
+    setting.supplies = current
+    checksums = "cd /var/lib/stele; sha256sum cluster.secret *.key cluster.credentials/ca.*"
+    before = first.run(checksums)
+    (upgrade,) = setting.guide("one-host.md", "Upgrade and repair")
+    with setting.load(*(host.address for host in hosts)):
+        for host in reversed(hosts):
+            shutil.copy(current.installer, host.path("/root/stele.pyz"))
+            story.run_without_warnings(host, upgrade)
+    expect(first.run(checksums) == before, "the first host has the same keys")
+    story.check_copy_of_data(setting, first)
+    story.run_without_warnings(first, "stele renew; stele stop a1; stele start a1; stele logs a1")
+    story.check_timers(first)
+    setting.check_application("upgrade of three hosts")
+
+
+def _install_last_release(setting: Setting) -> Machine:
+    host = setting.new_host("first", FIRST)
+    shutil.copy(_earlier_installer(setting.supplies.cache), host.path("/root/earlier.pyz"))
+    (install,) = setting.guide("one-host.md", "Install")
+    host.run(install.replace(_NEW, _OLD))
+    host.run("\n".join(setting.guide("one-host.md", "Store and erase data")))
+    setting.set_up_application(host)
+    setting.check_application("last release")
+    return host
 
 
 def _restart(host: Machine) -> None:

@@ -5,6 +5,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
+from cluster.deployment.paths import KEYS_DIRECTORY
 from cluster.directory import ClusterDirectory
 from scripts.guide import story
 from scripts.guide.machines import build_image
@@ -17,6 +18,27 @@ from tests.support.project import ROOT
 #: ``make faults NAME=incidents`` sets it to the directory that keeps Debian's image.
 CACHE_VARIABLE = "STELE_GUIDE_CACHE"
 _SEPARATOR = "-- standard error --\n"
+
+
+class _DirectoryOfMachine(ClusterDirectory):
+    """A machine's /var/lib/stele. From outside, its links would lead into this machine's /etc."""
+
+    @property
+    def _keys(self):
+        return self.root.parents[2] / KEYS_DIRECTORY.relative_to("/")
+
+    @property
+    def secret_file(self):
+        return self._keys / "cluster.secret"
+
+    @property
+    def credentials(self):
+        return ClusterDirectory(self._keys / "cluster.credentials")
+
+    @property
+    def cluster_file(self):
+        is_grown = (self.root / "operator.stele").is_symlink()
+        return self.credentials.cluster_file if is_grown else self.root / "cluster.toml"
 
 
 class Service(Site):
@@ -44,7 +66,7 @@ class Service(Site):
 
     @property
     def var(self):
-        return ClusterDirectory(self.path(self.directory))
+        return _DirectoryOfMachine(self.path(self.directory))
 
     def path(self, name):
         return self.host.path(str(Path("/root", name)))

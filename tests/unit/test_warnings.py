@@ -131,6 +131,9 @@ REASONS = {
     "The start is rejected, or the node exits, right after this message.": """
         backup.restore.start._keep_refusing serving.rejoin.replace_first_host
     """,
+    "The keys stay where they were, the doctor notes that, and `stele install` fails.": """
+        serving.start._move_keys
+    """,
     "The peers pass the decision on.": """
         commands.backup_follow.accept_loss
     """,

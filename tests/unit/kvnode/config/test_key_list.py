@@ -107,6 +107,9 @@ def test_a_key_on_the_data_file_system_is_reported_even_if_systemd_copies_it(tmp
         (tmp_path / name).touch()
     assert kinds(tmp_path / "cluster.secret") == ["local"]
     assert kinds(tmp_path / "node.stele") == ["host"]
+    (moved := tmp_path / "keys/cluster.secret").parent.mkdir()
+    moved.touch()
+    assert kinds(moved) == ["host"]
     assert kinds(Path("/proc/self/status")) == []
     monkeypatch.setattr(key_list, "CREDENTIAL_STORE", tmp_path)
     assert kinds(key_list.CREDENTIALS_DIRECTORY / "node-keys") == ["host"]

@@ -119,6 +119,7 @@ def show_status(
 
     If nodes have their own keys, it also shows which of those are still in use.
     """
+    call.var = ClusterDirectory(call.var.root, accepts_node_file=True)
 
     def select() -> Sequence[NodeSettings] | None:
         return call.select_nodes(region, zone, node) if region or zone or node else None
@@ -138,7 +139,8 @@ def show_status(
 def _sync_files_and_check_health(call: Invocation, *, full: bool = False) -> HealthSnapshot:
     """Check the cluster's health, and save new first contacts in a secure cluster's files."""
     cluster = call.cluster
-    if cluster.is_secure and cluster.roster.nodes != cluster.file.node:
+    # A node file belongs to its node, so only an operator's files are updated.
+    if api.operator_file_of(cluster.file.node[0]) and cluster.roster.nodes != cluster.file.node:
         members.sync_config_files_from_nodes(cluster, call.console)
     return check_cluster_health(call, full=full)
 
@@ -449,6 +451,7 @@ def show_doctor(
     explains every problem that this command can report. A note about the setup, such as the disk's
     mount options, is shown once; JSON always has it.
     """
+    call.var = ClusterDirectory(call.var.root, accepts_node_file=True)
     withdraw_reports_of_removed_backups(call)
     snapshot = _sync_files_and_check_health(call, full=True)
     findings = snapshot.findings

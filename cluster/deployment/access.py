@@ -22,28 +22,34 @@ class TLSContexts(NamedTuple):
     admin_api_context: ssl.SSLContext
     #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
     http_api_context: ssl.SSLContext
-    #: The source of the credentials, unless the command has issued them to itself.
+    #: The source of the credentials, unless they are a node's, or the command has issued them.
     operator_file: OperatorFile | None = None
 
 
 def open_cluster_file(
-    file: Path, operator_file: Path | None = None, *, allow_expired: bool = False
+    file: Path,
+    operator_file: Path | None = None,
+    *,
+    allow_expired: bool = False,
+    accepts_node_file: bool = False,
 ) -> ClusterSettings:
     """Read a cluster file, and attach the credentials for reaching its nodes.
 
     Args:
         operator_file: The file with the credentials of a secure cluster, if ``file`` has none.
         allow_expired: Whether expired node certificates are accepted.
+        accepts_node_file: Whether a node's certificate will do, which only reads the nodes' health.
     """
     settings = read_cluster_file(file)
     source = operator_file if operator_file and settings.secure else file
     bundle = read_trust_bundle(source)
     if bundle is not None:
-        if bundle.credentials[0].kind != "operator":
+        is_operator = bundle.credentials[0].kind == "operator"
+        if not (is_operator or accepts_node_file):
             names = ", ".join(credentials.name for credentials in bundle.credentials)
             raise UsageError(
                 f"{file} is the node file of {names}, and grants no operator access. Use the "
-                "cluster's operator.stele."
+                "cluster's operator.stele, or run this command on the first host."
             )
         operations = client_context(
             bundle.authority, bundle.credentials[0], allow_expired=allow_expired
@@ -52,7 +58,7 @@ def open_cluster_file(
         if settings.tls.certificate:
             clients = ssl.create_default_context()
             clients.load_verify_locations(cadata=bundle.authority)
-        own = OperatorFile(source, bundle.authority, bundle.credentials[0])
+        own = OperatorFile(source, bundle.authority, bundle.credentials[0]) if is_operator else None
         for node in settings.node:
             node.__dict__[TLS_CONTEXTS_ATTRIBUTE] = TLSContexts(operations, clients, own)
     elif settings.secure:

@@ -208,7 +208,9 @@ def credentials_findings(
 ) -> Iterator[Finding]:
     """Yield the findings about expiring credentials, an unfinished rotation, and lagging nodes."""
     files, reports = ClusterFiles(cluster.var), fetch_reports(cluster, responding)
-    if expiring := files.operator_file().expiry_finding(time.time()):
+    # A node reports on the certificate in its own file.
+    is_operator = files.operator_file().credentials.kind == "operator"
+    if is_operator and (expiring := files.operator_file().expiry_finding(time.time())):
         yield expiring
     yield from expiring_operator_file_findings(files.operator_file(), reports)
     yield from expiring_token_findings(reports, installed_token_files(cluster.var))
@@ -240,7 +242,8 @@ def credentials_findings(
             why = "does not accept the new credentials"
             yield make_finding("rotation-lagging", node.id, why=why, phase=step, kind=node_kind)
         else:
-            yield left_behind_finding(cluster.var, node, files.node_file_path(node.id))
+            file = files.node_file_path(node.id) if is_operator else Path(f"{node.id}.stele")
+            yield left_behind_finding(cluster.var, node, file)
 
 
 def _presented_generation(node: NodeSettings) -> int | None:

@@ -29,7 +29,7 @@ class JoinedHost:
     def __init__(self, program: Path, file: Path, given: Path | None) -> None:
         self._program, self._given, self._is_ready = program, given, False
         self._new_key_lists: list[Path] = []
-        #: A command that needs an operator's file says so when it finds this one.
+        #: It will do for `stele status` and `stele doctor`. Others then ask for an operator's file.
         self.cluster = file
         with nullcontext() if given else acting_as_owner_of(file.parent):
             self._settings, self._bundle = read_node_file(given or file)
@@ -118,7 +118,7 @@ class JoinedHost:
             "and is ready."
             if self._is_ready
             else "but is not ready yet. A new host waits for its peers to\nadmit it. Check "
-            "`stele status` on the first host, or with an operator's file."
+            "it with `stele status`."
         )
         lines = [f"This host runs {format_list(self._names)}, {state}"]
         lines += [

@@ -338,7 +338,13 @@ class AdminListener:
         )
         address = request.remote or ""
         authenticate = partial(
-            operators.authenticate, request.path, certificate, authorization, cookie, address
+            operators.authenticate,
+            request.method,
+            request.path,
+            certificate,
+            authorization,
+            cookie,
+            address,
         )
         logged = request.get(LOGGED_REQUEST_KEY)
         try:

@@ -5,8 +5,8 @@ Rules
 1. An operator presents a certificate from the cluster's CA, or a token with the scope ``operate``.
    The scope ``metrics`` grants only ``/metrics``. Health checks need no credentials, because load
    balancers use them. The admin API reaches all tenants, so a tenant's token never grants it.
-2. A node's certificate grants access only to ``/ui/glance``, which the web consoles of other nodes
-   poll for this node's status.
+2. A node's certificate only reads a node's health: for the web consoles of other nodes, and for
+   ``stele status`` and ``stele doctor`` on a host without an operator's file.
 3. A browser sends the operator's token only once, at sign-in. It receives a session cookie, which
    is HttpOnly and SameSite=Strict. The cookie contains a new token that lasts at most
    SESSION_LIFETIME_S. Signing out ends that session on all nodes, and revoking the operator's
@@ -57,8 +57,14 @@ SIGN_IN_PATH: Final = "/ui/sign-in"
 _PUBLIC_PATHS: Final = frozenset(
     {"/livez", routes.READINESS.path, SIGN_IN_PATH, "/ui/style.css", "/ui/icon.svg"}
 )
-#: Paths that a node's certificate grants.
-_PATHS_ALLOWED_FOR_NODES: Final = frozenset({routes.SNAPSHOT.path})
+#: The methods and paths that a node's certificate grants.
+_ALLOWED_FOR_NODES: Final = frozenset(
+    (route.method, route.path)
+    for route in (
+        *(routes.SNAPSHOT, routes.VERSION, routes.CLUSTER, routes.STATUS, routes.RING),
+        *(routes.SETTINGS, routes.CREDENTIALS, routes.TOKENS),
+    )
+)
 _METRICS_PATH: Final = "/metrics"
 #: Browsers accept a cookie with the prefix ``__Host-`` only over TLS, and only for the exact host.
 SESSION_COOKIE_NAME: Final = "__Host-stele-operator"
@@ -130,6 +136,7 @@ class OperatorAuthenticator:
 
     def authenticate(
         self,
+        method: str,
         path: str,
         certificate: Mapping[str, Any] | None,
         authorization: str | None,
@@ -168,7 +175,7 @@ class OperatorAuthenticator:
                 raise AuthError(
                     f"The operator file for {subject.name} was revoked.", 403, operator=subject.name
                 )
-            if subject.kind == "operator" or path in _PATHS_ALLOWED_FOR_NODES:
+            if subject.kind == "operator" or (method, path) in _ALLOWED_FOR_NODES:
                 now_s = self._now_s
                 grant = Grant(
                     subject.name,

@@ -46,13 +46,15 @@ def follow_guide(setting: Setting) -> None:
     host = _restore(setting)
     check_timers(host)
 
-    second, _ = grow(setting, host)
+    second, third = grow(setting, host)
     check_timers(host)
     # A rolling upgrade goes on only once the node is back.
     printed = run_without_warnings(second, "stele install")
     expect("and is ready" in printed, "an upgraded host is ready again")
 
     host.power_off()
+    for peer in (second, third):
+        _check_without_first_host(peer)
     _replace_first_host(setting, second)
 
 
@@ -172,6 +174,13 @@ def grow(setting: Setting, first: Machine) -> list[Machine]:
     expect("keeps 3 copies" in printed, f"the cluster has three copies:\n{printed}")
     setting.check_application("growth", *_PEERS)
     return hosts
+
+
+def _check_without_first_host(peer: Machine) -> None:
+    for command in ("stele status", "stele doctor"):
+        printed = peer.run(command, exit_code=1)
+        is_clear = "a1" in printed and not re.search("stele:|barred|-unread|Traceback", printed)
+        expect(is_clear, f"`{command}` reports the first host on {peer.name}:\n{printed}")
 
 
 def _replace_first_host(setting: Setting, peer: Machine) -> None:

@@ -4,6 +4,7 @@ All nodes are on one loopback address, so they get consecutive ports. The tests 
 """
 
 import json
+import re
 import shutil
 import signal
 import socket
@@ -17,7 +18,7 @@ from functools import partial
 import pytest
 import stele
 
-from cluster.admin import jobs
+from cluster.admin import api, jobs
 from cluster.admin.cluster import Cluster
 from cluster.backup.restore import takeover
 from cluster.directory import ClusterDirectory
@@ -27,6 +28,7 @@ from cluster.local.preparation import is_running
 from cluster.runners import self_restart
 from cluster.secure.files import ClusterFiles
 from kvnode.security.authority import certificate_hosts, expires_at_s
+from kvnode.views import routes
 from scripts.stage.certificates import backdate
 from scripts.stage.cluster import wait_until
 from tests.cluster.served import WITHIN_S, Served
@@ -218,6 +220,27 @@ def test_a_first_host_without_systemd_is_not_sent_to_systemd(grown):
     assert "stopped a1" in grown.stele("stop", "a1")
     assert grown.process.wait(WITHIN_S) == 0
     assert "stele serve" in grown.stele("start", "a1", exit_code=1)
+    grown.spawn()
+    grown.wait_until_healthy()
+
+
+def test_status_and_doctor_work_with_a_node_file_while_the_first_host_is_down(grown):
+    assert grown.stop() == 0
+    for file in ("a2.stele", "a3.stele"):
+        before = (grown.root / file).read_bytes()
+        nodes = json.loads(typed(["status", "-o", "json", "--cluster", file], grown.root)[1])[
+            "nodes"
+        ]
+        assert {node["id"] for node in nodes if node["status"]} == {"a2", "a3"}
+        doctor = grown.stele("doctor", "--cluster", file, exit_code=1)
+        assert "[down]" in doctor
+        assert not re.search("barred|-unread", doctor)
+        assert "grants no operator access" in grown.stele("repair", "--cluster", file, exit_code=2)
+        assert (grown.root / file).read_bytes() == before
+    peer = Cluster(ClusterDirectory(grown.root / file, accepts_node_file=True)).node_named("a2")
+    for request in (routes.CHANGE_SETTINGS(body={}), routes.ISSUE_TOKEN(body={}), routes.REPAIR()):
+        with pytest.raises(api.AccessDenied):
+            api.send(peer, request)
     grown.spawn()
     grown.wait_until_healthy()
 

@@ -113,7 +113,7 @@ async def listening(auth):
 
 
 async def test_readiness_is_public_and_admin_routes_require_an_operator(listening):
-    """A load balancer has no token. A node's certificate grants only the console's data."""
+    """A load balancer has no token. A node's certificate only reads the health."""
     for path in ("/livez", "/readyz"):
         assert (await listening.ask(path))[0] == 200
     for path in ("/admin/status", "/admin/events", "/metrics", "/version", "/nowhere"):
@@ -122,7 +122,8 @@ async def test_readiness_is_public_and_admin_routes_require_an_operator(listenin
         assert "stele --cluster FILE" in text
     assert (await listening.ask(as_="operator"))[0] == 200
     assert (await listening.ask("/metrics", as_="operator"))[0] == 200
-    status, text = await listening.ask(as_="node")
+    assert (await listening.ask(as_="node"))[0] == 200
+    status, text = await listening.ask("/admin/events", as_="node")
     assert (status, text.split(".")[0]) == (
         403,
         "The certificate of node anna grants no access here",

@@ -121,7 +121,9 @@ def install(
     os.umask(0o022)
     program = program or own_program()
     names = parse_certificate_names(name or ())
-    once = Once(names, key_file, ca_key_file, advertise, alone, take_over, allows_same_disk)
+    once = Once(
+        names, key_file, ca_key_file, advertise, alone, take_over, allows_same_disk, public is False
+    )
     kept: dict[str, Any] = {
         "backup": backup,
         "port": port,

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster.backup.locations import is_url
+from cluster.backup.restore.refusals import has_several_nodes
 from cluster.backup.same_disk import require_other_disk
 from cluster.deployment.host_file import HostFile
 from cluster.deployment.operator_file import CA_KEY_FILE
@@ -42,6 +43,8 @@ class Once(NamedTuple):
     alone: bool
     take_over: bool
     allows_same_disk: bool
+    #: Whether the operator has chosen to listen only on loopback.
+    is_loopback: bool = False
 
     @property
     def is_restore(self) -> bool:
@@ -79,6 +82,8 @@ class FirstHost:
         # An upgrade needs no target, which may be down.
         if served.backup and (is_new or (old and old.backup != served.backup)):
             manifest = checks.check_backup(served, own, once.key_file, once.ca_key_file)
+            if once.alone and manifest and has_several_nodes(manifest):
+                self._require_address()
             if not (manifest or once.allows_same_disk):
                 require_other_disk(served.backup, ClusterDirectory(self.cluster))
             if own and old and old.backup not in (None, served.backup):
@@ -94,6 +99,14 @@ class FirstHost:
             summary = f"{'restore' if once.key_file else 'prepare'} {self.cluster}"
             yield Change(summary, partial(self._prepare, is_started=is_started))
         yield from self._start()
+
+    def _require_address(self) -> None:
+        """The backup has no certificate, so it does not show the names that applications use."""
+        if not (self._once.names or self._once.is_loopback):
+            raise UsageError(
+                "the restored node would listen only on 127.0.0.1. Add --name with the host name "
+                "or address by which applications reach it, or add --no-public."
+            )
 
     def _require_take_over(self, old: HostFile, *, is_moved_copy: bool) -> None:
         if not (is_moved_copy or self._once.take_over):

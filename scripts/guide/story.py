@@ -22,7 +22,7 @@ _OTHER_UID_WARNING: Final = "the old host had another user id"
 
 
 def follow_guide(setting: Setting) -> None:
-    """Install a host, test its timers, repair and restore it, grow it, and replace it."""
+    """Install a host, test its timers, repair and restore it, grow it, replace it, and lose all."""
     host = install_first_host(setting)
     check_copy_of_data(setting, host)
     check_timers(host)
@@ -55,7 +55,9 @@ def follow_guide(setting: Setting) -> None:
     host.power_off()
     for peer in (second, third):
         _check_without_first_host(peer)
-    _replace_first_host(setting, second)
+    for lost in (_replace_first_host(setting, second), second, third):
+        lost.power_off()
+    _restore_after_loss_of_all(setting)
 
 
 def run_without_warnings(host: Machine, script: str, *applicable: str) -> str:
@@ -183,7 +185,7 @@ def _check_without_first_host(peer: Machine) -> None:
         expect(is_clear, f"`{command}` reports the first host on {peer.name}:\n{printed}")
 
 
-def _replace_first_host(setting: Setting, peer: Machine) -> None:
+def _replace_first_host(setting: Setting, peer: Machine) -> Machine:
     """The new host has another address. The others serve meanwhile, and report the loss."""
     setting.check_application("without backup", FIRST, *_PEERS)
     report = "journalctl --unit=stele --output=cat | grep -c backup.lagging"
@@ -197,3 +199,14 @@ def _replace_first_host(setting: Setting, peer: Machine) -> None:
     host.boot()
     wait_until_healthy(host)
     setting.check_application("second reboot", host.address, *_PEERS)
+    return host
+
+
+def _restore_after_loss_of_all(setting: Setting) -> None:
+    host = setting.new_host("last", FIRST, "recovery.key", "ca.key")
+    (restore,) = setting.guide(_GROWING_PAGE, "After the loss of all hosts")
+    unnamed = setting.with_credentials(restore.replace(f"--name {FIRST}", ""))
+    printed = " ".join(host.try_run(unnamed).stdout.split())
+    expect("only on 127.0.0.1" in printed, f"the restore needs a name: {printed}")
+    run_without_warnings(host, setting.with_credentials(restore))
+    setting.check_application("loss of all hosts")

@@ -1,0 +1,39 @@
+"""The plan for a first host. ``make guide`` applies such plans."""
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cluster.deployment.host_file import HostFile, Supervisor
+from cluster.errors import UsageError
+from cluster.install import checks, first, service
+from cluster.install.first import FirstHost, Once
+
+NOTHING = Once([], None, None, None, False, False, False)
+RESTORE = NOTHING._replace(key_file=Path("recovery.key"), ca_key_file=Path("ca.key"))
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """Returns a new host, whose bucket has the backup of three nodes."""
+    manifest = SimpleNamespace(configuration=SimpleNamespace(members=["a1", "a2", "a3"]))
+    monkeypatch.setattr(checks, "check_node", lambda *_, **__: None)
+    monkeypatch.setattr(checks, "check_backup", lambda *_: manifest)
+    monkeypatch.setattr(first, "S3_FILE", tmp_path / "s3.env")
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(service, "served_node", lambda _: SimpleNamespace(host="h", http_port=1))
+    file = HostFile(
+        supervisor=Supervisor.SYSTEMD, directory=tmp_path, backup="s3://b/p", keys=tmp_path / "keys"
+    )
+    return lambda once: FirstHost(Path("stele"), file, None, once)
+
+
+def test_restore_of_several_hosts_onto_one_needs_its_address(host):
+    """Regression: it reported success, and listened only on loopback."""
+    alone = RESTORE._replace(alone=True)
+    with pytest.raises(UsageError, match="Add --name"):
+        [*host(alone).plan()]
+    for once in (RESTORE, alone._replace(names=["10.0.0.1"]), alone._replace(is_loopback=True)):
+        assert [*host(once).plan()]

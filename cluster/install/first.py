@@ -27,6 +27,7 @@ from cluster.install.changes import Change
 from cluster.install.users import acting_as_owner_of, service_can_access
 from cluster.local.credentials import authority_file
 from cluster.serving import key_move
+from kvnode.config.commands import quote_path
 from kvnode.runtime.paths import exists
 from kvnode.topology.settings import host_and_port
 from kvnode.views.formatting import format_list
@@ -193,7 +194,14 @@ class FirstHost:
             "backup": self._served.backup,
             "ca": str(authority_file(var)),
             "files_to_save": [*map(str, saved), str(var.credentials.root / CA_KEY_FILE)],
+            "files_to_delete": [*map(str, self._given_keys())],
         }
+
+    def _given_keys(self) -> list[Path]:
+        """Return the operator's copies of the keys, which are not the service's own files."""
+        given = filter(None, (self._once.key_file, self._once.ca_key_file))
+        own = [*filter(None, (self.cluster.resolve(), self._served.keys))]
+        return [file for file in given if not any(map(file.resolve().is_relative_to, own))]
 
     def describe(self) -> str:
         result, var = self.result(), ClusterDirectory(self.cluster)
@@ -215,7 +223,13 @@ class FirstHost:
               stele token new NAME --tenant NAME --file {TOKENS_DIRECTORY}/NAME""")
         if self._once.ca_key_file:
             text += (
-                "\n\nThe old tokens are valid, but are renewed only if you copy their files there."
+                "\n\nThe old tokens are valid, but expire unless you copy their files there, or "
+                "issue\nthem again. `stele token list` shows their names."
+            )
+        if given := [*map(quote_path, self._given_keys())]:
+            text += (
+                "\n\nThis host no longer needs the keys that you gave it. Unless these are your "
+                f"only\ncopies, delete them:\n\n  rm {' '.join(given)}"
             )
         return text
 

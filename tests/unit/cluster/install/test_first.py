@@ -37,3 +37,11 @@ def test_restore_of_several_hosts_onto_one_needs_its_address(host):
         [*host(alone).plan()]
     for once in (RESTORE, alone._replace(names=["10.0.0.1"]), alone._replace(is_loopback=True)):
         assert [*host(once).plan()]
+
+
+def test_restore_names_the_keys_and_the_tokens_that_it_leaves_to_the_operator(host, tmp_path):
+    text = host(RESTORE).describe()
+    assert text.endswith("rm recovery.key ca.key")
+    assert "`stele token list`" in text
+    own = RESTORE._replace(key_file=tmp_path / "recovery.key", ca_key_file=tmp_path / "keys/ca.key")
+    assert host(own).result()["files_to_delete"] == []

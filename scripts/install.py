@@ -154,7 +154,11 @@ def _install_service(options: list[str]) -> int:
     """Replace the program only once the new one has passed the checks of `stele install`."""
     hint = "" if options else "\nFor only the program, in a directory of that name, pass ./install."
     if os.geteuid():
-        sys.exit(f"stele.pyz: only root can install the service. Use sudo.{hint}")
+        # sudo would drop the variables that reach a bucket.
+        wanted = (n for n in os.environ if n.startswith("AWS_") or n.upper().endswith("_PROXY"))
+        names = ",".join(sorted(filter(str.isidentifier, wanted)))
+        sudo = f"`sudo --preserve-env={names}`" if names else "sudo"
+        sys.exit(f"stele.pyz: only root can install the service. Use {sudo}.{hint}")
     program = HOME / "bin" / "stele"
     with _draft_in(HOME) as draft:
         print("unpacking Stele", file=sys.stderr)

@@ -19,6 +19,10 @@ DEFAULT_NODE_FILE: Final = Path(DEFAULT_NODE_FILE_PATH)
 #: The data directory of the systemd service.
 DATA_DIRECTORY: Final = Path("/var/lib/stele")
 S3_FILE: Final = Path("/etc/stele/s3.env")
+PROXY_VARIABLES: Final = (
+    *("HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY"),
+    *("https_proxy", "http_proxy", "no_proxy"),
+)
 #: See ``cluster.deployment.host_store``.
 HOST_FILE: Final = Path("/etc/stele/host.json")
 #: The keys of a first host. It belongs to the service.
@@ -32,6 +36,11 @@ SERVICE_USER: Final = "stele"
 SYSTEMD_DIRECTORY: Final = Path("/run/systemd/system")
 #: In the data directory. It exists if the last nightly check has failed.
 FAILED_CHECK_FILE: Final = Path("run/check-failed")
+
+
+def list_s3_variables() -> list[str]:
+    """Return the names of the variables in the environment that belong into ``S3_FILE``."""
+    return sorted(name for name in os.environ if name.startswith("AWS_") or name in PROXY_VARIABLES)
 
 
 def own_program() -> Path:

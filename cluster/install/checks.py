@@ -17,6 +17,7 @@ from cluster.deployment.paths import (
     SERVICE_FILE,
     SERVICE_USER,
     SYSTEMD_DIRECTORY,
+    list_s3_variables,
     own_program,
 )
 from cluster.directory import ClusterDirectory
@@ -45,7 +46,9 @@ _PACKAGE_BY_PROGRAM: Final = {
 
 def check_host() -> None:
     if os.geteuid():
-        raise UsageError("only root can install the service. Run this command with sudo.")
+        names = ",".join(filter(str.isidentifier, list_s3_variables()))
+        sudo = f"`sudo --preserve-env={names}`" if names else "sudo"
+        raise UsageError(f"only root can install the service. Run this command with {sudo}.")
     if not is_dir(SYSTEMD_DIRECTORY):
         raise UsageError(
             "systemd does not run on this host. To use another supervisor, see "

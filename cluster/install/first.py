@@ -13,11 +13,13 @@ from cluster.backup.same_disk import require_other_disk
 from cluster.deployment.host_file import HostFile
 from cluster.deployment.operator_file import CA_KEY_FILE
 from cluster.deployment.paths import (
+    PROXY_VARIABLES,
     S3_FILE,
     SERVICE_FILE,
     TOKENS_DIRECTORY,
     UNITS_DIRECTORY,
     format_variables,
+    list_s3_variables,
     read_variables,
 )
 from cluster.directory import ClusterDirectory
@@ -76,12 +78,13 @@ class FirstHost:
         own = checks.read_own_settings(self.cluster)
         is_started = old is not None and service.is_started()
         checks.check_node(served, own, is_started=is_started)
-        if served.backup and is_url(served.backup):
-            yield from _s3_credentials()
-        yield from changes.service_directory(self.cluster)
         is_new = own is None or old is None or once.is_restore
         # An upgrade needs no target, which may be down.
-        if served.backup and (is_new or (old and old.backup != served.backup)):
+        checks_target = is_new or bool(old and old.backup != served.backup)
+        if served.backup and is_url(served.backup):
+            yield from _s3_credentials(with_proxy=checks_target)
+        yield from changes.service_directory(self.cluster)
+        if served.backup and checks_target:
             manifest = checks.check_backup(served, own, once.key_file, once.ca_key_file)
             if once.alone and manifest and has_several_nodes(manifest):
                 self._require_address()
@@ -234,12 +237,22 @@ class FirstHost:
         return text
 
 
-def _s3_credentials() -> Iterator[Change]:
-    """Give this process the credentials that the service will have, and no others."""
-    given = {name: os.environ.pop(name) for name in [*os.environ] if name.startswith("AWS_")}
+def _s3_credentials(*, with_proxy: bool) -> Iterator[Change]:
+    """Give this process the credentials and the proxy that the service will have, and no others.
+
+    Args:
+        with_proxy: Whether the target is checked. Otherwise the shell's proxy may not reach it.
+    """
+    given = {name: os.environ.pop(name) for name in list_s3_variables()}
+    given = {name: value for name, value in given.items() if with_proxy or name.startswith("AWS_")}
     if exists(S3_FILE):
         saved = read_variables(S3_FILE)
-        for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL"):
+        for name in (
+            "AWS_ACCESS_KEY_ID",
+            "AWS_SECRET_ACCESS_KEY",
+            "AWS_ENDPOINT_URL",
+            *PROXY_VARIABLES,
+        ):
             if given.get(name) not in (None, saved.get(name)):
                 raise UsageError(
                     f"{name} differs from its value in {S3_FILE}, which the service uses. Edit "

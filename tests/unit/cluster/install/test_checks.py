@@ -29,3 +29,10 @@ def test_a_file_in_the_place_of_the_programs_link_is_not_replaced(tmp_path, monk
     link.write_text("#!/bin/sh\n")
     with pytest.raises(UsageError, match="may lead to another cluster"):
         checks.check_adoption(None, unit)
+
+
+def test_advice_to_use_sudo_keeps_the_variables_of_a_bucket(monkeypatch):
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setattr("os.environ", {"AWS_ACCESS_KEY_ID": "a", "HTTPS_PROXY": "b", "HOME": "c"})
+    with pytest.raises(UsageError, match="`sudo --preserve-env=AWS_ACCESS_KEY_ID,HTTPS_PROXY`"):
+        checks.check_host()

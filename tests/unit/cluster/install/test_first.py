@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from cluster.deployment.host_file import HostFile, Supervisor
+from cluster.deployment.paths import read_variables
 from cluster.errors import UsageError
 from cluster.install import checks, first, service
 from cluster.install.first import FirstHost, Once
@@ -45,3 +46,20 @@ def test_restore_names_the_keys_and_the_tokens_that_it_leaves_to_the_operator(ho
     assert "`stele token list`" in text
     own = RESTORE._replace(key_file=tmp_path / "recovery.key", ca_key_file=tmp_path / "keys/ca.key")
     assert host(own).result()["files_to_delete"] == []
+
+
+def test_the_proxy_with_which_the_bucket_was_checked_is_saved(host):
+    os.environ.update(given := {"AWS_ACCESS_KEY_ID": "a", "HTTPS_PROXY": "http://proxy:3128"})
+    (write,) = (step for step in host(RESTORE).plan() if "s3.env" in step.summary)
+    write.apply()
+    assert read_variables(first.S3_FILE) == given
+    os.environ["HTTPS_PROXY"] = "http://other:3128"
+    with pytest.raises(UsageError, match="HTTPS_PROXY differs"):
+        [*host(RESTORE).plan()]
+
+
+@pytest.mark.usefixtures("host")
+def test_an_upgrade_ignores_the_proxy_of_its_shell():
+    os.environ["https_proxy"] = "http://proxy:3128"
+    assert [*first._s3_credentials(with_proxy=False)] == []
+    assert "https_proxy" not in os.environ

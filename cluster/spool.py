@@ -8,7 +8,8 @@ offset. A spool only grows, because overwriting would reuse the key stream.
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import cache
 from io import BufferedReader, RawIOBase
 from pathlib import Path
 from tempfile import SpooledTemporaryFile, gettempdir
@@ -19,6 +20,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
+#: See file-hierarchy(7).
+_USUAL_DIRECTORY, _LARGE_FILES_DIRECTORY = "/tmp", "/var/tmp"  # noqa: S108 (files have no names)
 #: A spool of up to this size creates no file.
 _MEMORY_BYTES_MAX: Final = 2 * 1024 * 1024
 _READ_BUFFER_BYTES: Final = 64 * 1024
@@ -28,6 +31,31 @@ _KEY_BYTES: Final = 32
 
 class SpoolError(OSError):
     """A temporary file cannot be used. ``filename`` is its directory."""
+
+
+@cache
+def _is_in_memory(directory: str) -> bool:
+    """Return False if that is unknown, as without /proc."""
+    kind = ""
+    with suppress(OSError):
+        # The last of several mounts in one place hides the others.
+        for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines():
+            _, path, found, *_ = line.split(" ")
+            kind = found if path == directory else kind
+    return kind == "tmpfs"
+
+
+def spool_directory() -> str:
+    """Return the directory for temporary files, which can be as large as a backup's layer."""
+    chosen = os.environ.get("TMPDIR")
+    if chosen and not os.access(chosen, os.W_OK):
+        # Python would use /tmp in silence, as in a unit that may not write to that directory.
+        return chosen
+    usual = gettempdir()
+    is_default = not chosen and usual == _USUAL_DIRECTORY
+    if is_default and _is_in_memory(usual) and os.access(_LARGE_FILES_DIRECTORY, os.W_OK):
+        return _LARGE_FILES_DIRECTORY
+    return usual
 
 
 class _Seekable(RawIOBase):
@@ -65,11 +93,11 @@ class Spool(_Seekable):
     """An encrypted temporary file without a name. Methods raise SpoolError.
 
     Args:
-        directory: Where the file is created. None: the system's default.
+        directory: Where the file is created. None: ``spool_directory``.
     """
 
     def __init__(self, directory: Path | None = None) -> None:
-        self._directory = str(directory) if directory else None
+        self._directory = str(directory) if directory else spool_directory()
         self._file = SpooledTemporaryFile(  # noqa: SIM115 (``close`` closes it)
             _MEMORY_BYTES_MAX, dir=self._directory
         )
@@ -118,8 +146,7 @@ class Spool(_Seekable):
         try:
             yield
         except OSError as error:
-            directory = self._directory or gettempdir()
-            raise SpoolError(error.errno, error.strerror, directory) from error
+            raise SpoolError(error.errno, error.strerror, self._directory) from error
 
 
 class SpooledFile(_Seekable):

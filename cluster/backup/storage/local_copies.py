@@ -6,10 +6,9 @@ content while its writer is the only one.
 
 import shutil
 from collections.abc import Collection
-from tempfile import gettempdir
 from typing import IO, Final
 
-from cluster.spool import Spool, SpooledFile
+from cluster.spool import Spool, SpooledFile, spool_directory
 
 _BYTES_MAX: Final = 1024**3
 #: The copies get at most this share of the space that the temporary directory has for them.
@@ -34,7 +33,7 @@ class LocalCopies:
         """Take over a spool, which the caller must not close."""
         self._spools.pop(name, None)
         used = sum(other.size for other in self._spools.values())
-        limit = min(_BYTES_MAX, _SPACE_SHARE * (shutil.disk_usage(gettempdir()).free + used))
+        limit = min(_BYTES_MAX, _SPACE_SHARE * (shutil.disk_usage(spool_directory()).free + used))
         while self._spools and (used + spool.size > limit or len(self._spools) >= _FILES_MAX):
             used -= self._spools.pop(next(iter(self._spools))).size
         self._spools[name] = spool

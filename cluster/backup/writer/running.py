@@ -5,7 +5,6 @@ import tarfile
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from tempfile import gettempdir
 from typing import IO
 
 from rich.console import Console
@@ -22,6 +21,7 @@ from cluster.backup.writer.taking import BackupRunResult, heal_backup, take_back
 from cluster.backup.writer.target import check_is_backup_of, read_manifest_unless_damaged
 from cluster.errors import explain_write_errors, translate_keyboard_interrupt
 from cluster.keys.key_file import BackupKeys
+from cluster.spool import spool_directory
 from cluster.terminal import progress_bars
 from kvnode.views import routes
 from kvnode.views.backup import BackupClusterInfo, StoredNames, StoredNamesRequest
@@ -74,7 +74,7 @@ def run_backup_to_stream(
 ) -> tuple[Storage, BackupRunResult]:
     """Write a full backup as a tar file. Raises CommandError or BrokenPipeError."""
     with (
-        explain_write_errors(Path(gettempdir()), TEMP_FILE_WRITE_ERROR_ADVICE),
+        explain_write_errors(Path(spool_directory()), TEMP_FILE_WRITE_ERROR_ADVICE),
         tarfile.open(fileobj=pipe, mode="w|") as archive,
     ):
         stream = TarStreamStorage(archive, keys)

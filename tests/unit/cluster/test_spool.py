@@ -1,13 +1,14 @@
 """A spool returns what was written, and its file reveals none of it."""
 
 import os
+from contextlib import closing
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster import spool as module
-from cluster.spool import Spool, SpooledFile, SpoolError
+from cluster.spool import Spool, SpooledFile, SpoolError, spool_directory
 
 _OFFSETS = st.integers(0, 250)
 
@@ -52,3 +53,22 @@ def test_error_names_the_directory(tmp_path, monkeypatch):
     with Spool(tmp_path / "gone") as spool, pytest.raises(SpoolError) as raised:
         spool.write(b"too much")
     assert raised.value.filename == str(tmp_path / "gone")
+
+
+@pytest.mark.parametrize(("is_memory", "expected"), [(True, "disk"), (False, "usual")])
+def test_large_files_avoid_a_temporary_directory_in_memory(
+    tmp_path, monkeypatch, is_memory, expected
+):
+    for name, constant in (("usual", "_USUAL_DIRECTORY"), ("disk", "_LARGE_FILES_DIRECTORY")):
+        (tmp_path / name).mkdir()
+        monkeypatch.setattr(f"cluster.spool.{constant}", str(tmp_path / name))
+    monkeypatch.delenv("TMPDIR", raising=False)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "usual"))
+    monkeypatch.setattr("cluster.spool._is_in_memory", lambda _: is_memory)
+    assert spool_directory() == str(tmp_path / expected)
+
+
+def test_an_unusable_tmpdir_is_an_error_that_names_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+    with closing(Spool()) as spool, pytest.raises(SpoolError, match="missing"):
+        spool.write(bytes(3 * 1024 * 1024))

@@ -31,6 +31,7 @@ _LIST_SETTINGS: Final = frozenset(
 #: These lines depend on the release or on the host, and have their own checks.
 _VARYING_LINE_PATTERN: Final = re.compile(
     r"ExecStart=|ExecStartPre=\+(mountpoint |chown -h stele: (\S*/stele) \2/\S+$)"
+    r"|StateDirectory(=stele|Mode=0700)$"
 )
 
 

@@ -122,7 +122,25 @@ def systemd_unit_text(
     loads = "".join(f"LoadCredential={_credential(source)}\n" for source in credentials)
     if loads:
         loads = f"# The node keys. systemd reads them only when the service starts.\n{loads}"
-    return re.sub("(?m)^ExecStartPre=.*\n", lambda line: line[0] + checks + loads, text)
+    text = re.sub("(?m)^ExecStartPre=.*\n", lambda line: line[0] + checks + loads, text)
+    return _retrying_data_disk(text) if DATA_DIRECTORY in mounted else text
+
+
+def _retrying_data_disk(unit: str) -> str:
+    """Make a unit wait for the disk at DATA_DIRECTORY, which it has checked with ``mountpoint``.
+
+    ``StateDirectory`` requires that mount, and systemd never restarts a unit whose requirement has
+    failed. A mount that is only wanted is attempted again at each restart.
+    """
+    mount = f"{'-'.join(DATA_DIRECTORY.parts[1:])}.mount"
+    wanting = (
+        f"# A disk that is late is mounted at the next restart.\nWants={mount}\nAfter={mount}\n"
+    )
+    check = f"ExecStartPre=+mountpoint {DATA_DIRECTORY}\n"
+    owning = f"ExecStartPre=+install -d -o stele -g stele -m 0700 {DATA_DIRECTORY}\n"
+    state = "StateDirectory=stele\nStateDirectoryMode=0700\n"
+    unit = unit.replace("\n\n[Service]", f"\n{wanting}\n[Service]").replace(check, check + owning)
+    return unit.replace(state, f"ReadWritePaths=-{DATA_DIRECTORY}\n")
 
 
 def _credential(source: Path) -> str:
@@ -155,9 +173,11 @@ def serve_unit_text(program: str, host: HostFile, *options: str) -> str:
     for disk in host.disks:
         access += ["# Without its data disk, the node would be restored onto the system disk."]
         access += [f"ExecStartPre=+mountpoint {_quote_command([str(disk)])}"]
-    return _fill_template(
+    text = _fill_template(
         "stele-serve.service", access, host.backup, command=_quote_command(command)
     )
+    is_on_own_disk = host.directory == DATA_DIRECTORY and DATA_DIRECTORY in host.disks
+    return _retrying_data_disk(text) if is_on_own_disk else text
 
 
 def follower_unit_text(

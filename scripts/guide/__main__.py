@@ -38,6 +38,7 @@ _SCENARIOS: Final[Mapping[str, Callable[[Setting], None]]] = {
     "directory": story.follow_guide,
     "s3": _follow_guide_with_s3,
     "rejections": faults.reject_installations,
+    "late-disk": faults.attach_disk_late,
     "kills": faults.kill_installations,
     "upgrade": upgrade.upgrade_last_release,
     "upgrade-grown": upgrade.upgrade_grown_cluster,

@@ -1,4 +1,4 @@
-"""Installations that are rejected or killed."""
+"""Installations that are rejected or killed, or whose disk is late."""
 
 import os
 import random
@@ -116,6 +116,28 @@ def reject_untrusted_bucket(setting: Setting) -> None:
     expect("CERTIFICATE_VERIFY_FAILED" in host.run(fetch, exit_code=1), "Python rejects the server")
     expect_no_change(host, install, "certificate")
     host.power_off()
+
+
+def attach_disk_late(setting: Setting) -> None:
+    """The service starts by itself once its data disk is there, and never without it."""
+    host = setting.new_host("first", FIRST)
+    host.run(r"""
+        mkdir /srv/disk /var/lib/stele; mount -t tmpfs disk /srv/disk; touch /run/attached
+        cd /etc/systemd/system
+        printf '%s\n' [Unit] DefaultDependencies=no StartLimitIntervalSec=0 \
+          [Service] Type=oneshot 'ExecStart=test -e /run/attached' > device.service
+        printf '%s\n' [Unit] Requires=device.service After=device.service \
+          [Mount] What=/srv/disk Where=/var/lib/stele Options=bind > var-lib-stele.mount
+        systemctl daemon-reload; systemctl start var-lib-stele.mount
+    """)
+    host.run(setting.guide("one-host.md", "Install")[0])
+    host.run("""
+        systemctl stop stele var-lib-stele.mount; rm /run/attached
+        if systemctl start stele; then exit 1; fi
+        test -z "$(ls -A /var/lib/stele)"
+        touch /run/attached
+    """)
+    story.wait_until_healthy(host)
 
 
 def kill_at_each_step(host: Machine, command: str) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.deployment import migration
 from cluster.deployment.host_file import HostFile, Supervisor
 from cluster.errors import UsageError
 from cluster.install.units import (
@@ -127,3 +128,20 @@ def test_the_nightly_check_records_its_failure_for_the_doctor(tmp_path):
             command = [word.replace("$$", "$") for word in words]
             subprocess.run(command, env={"SERVICE_RESULT": result}, check=True)
         assert marker.exists() == (result != "success")
+
+
+def test_a_late_data_disk_is_wanted_but_not_required(monkeypatch):
+    """Regression: systemd never retried the service after its mount had timed out."""
+    disk = Path("/var/lib/stele")
+    earlier = unit_of(disk, "s3://b/p"), systemd_unit_text("stele")
+    monkeypatch.setattr("cluster.install.units.is_mount", disk.__eq__)
+    units = unit_of(disk, "s3://b/p"), systemd_unit_text("stele", mounted=[disk])
+    for old, unit in zip(earlier, units, strict=True):
+        assert not values(unit, "StateDirectory")
+        assert ["var-lib-stele.mount"] in values(unit.partition("[Service]")[0], "Wants")
+        assert [f"-{disk}"] in values(unit, "ReadWritePaths")
+        assert [words[0] for words in values(unit, "ExecStartPre")][-2:] == [
+            "+mountpoint",
+            "+install",
+        ]
+        assert migration.find_edits(old, unit) == ([], [])

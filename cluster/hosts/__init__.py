@@ -1,6 +1,5 @@
 """Creates secure clusters on several hosts, and adds, replaces and removes their nodes.
 
-    key_steps.py    the commands that give a host its list of node keys
     members.py      adds, replaces and removes nodes while the cluster runs
     growth.py       gives the node of ``stele serve`` its first peers
     rejoining.py    replaces that first host after its loss

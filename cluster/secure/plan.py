@@ -23,7 +23,6 @@ import msgspec
 
 from cluster.errors import UsageError
 from cluster.planner import (
-    SINGLE_NODE_BALLAST_BYTES,
     Partitioning,
     apply_initial_settings,
     plan_new_node,
@@ -35,7 +34,6 @@ from kvnode.topology.settings import (
     ClusterSettings,
     EdgeSettings,
     NodeSettings,
-    StorageSettings,
     is_ip_address,
     is_loopback,
 )
@@ -183,45 +181,12 @@ def plan_secure_cluster(
     ), hosts
 
 
-def plan_secure_cluster_from_local(
-    settings: ClusterSettings, specs: Sequence[HostSpec], *, port_base: int = PORT_BASE_DEFAULT
-) -> tuple[ClusterSettings, list[Host]]:
-    """Return the settings and hosts for converting a local cluster into a secure one.
-
-    If ``specs`` is empty, all nodes keep their addresses and ports.
-    """
-    by_name = {spec.name: spec for spec in specs}
-    names = [node.id for node in settings.node]
-    if specs and set(by_name) != set(names):
-        raise UsageError(
-            "with --from, pass one --node for each node of the old cluster, using the same "
-            f"names: {', '.join(names)}."
-        )
-    hosts = [Host(node.id, (node,)) for node in settings.node]
-    if specs:
-        specs_in_order = [
-            by_name[node.id]._replace(region=node.region, zone=node.zone, weight=node.weight)
-            for node in settings.node
-        ]
-        _, hosts = plan_secure_cluster(settings.cluster_id, specs_in_order, port_base=port_base)
-    storage = settings.storage
-    if specs and storage.ballast_bytes == SINGLE_NODE_BALLAST_BYTES:
-        # The small write buffers of `stele serve` would slow a real host down.
-        storage = msgspec.structs.replace(storage, ballast_bytes=StorageSettings().ballast_bytes)
-    secure = msgspec.structs.replace(
-        settings,
-        storage=storage,
-        secure=True,
-        insecure=False,
-        # The local cluster's load balancer is not carried over.
-        edge=EdgeSettings(drain_s=settings.edge.drain_s),
-        node=tuple(
-            msgspec.structs.replace(new, joins=old.joins)
-            for old, host in zip(settings.node, hosts, strict=True)
-            for new in host.nodes
-        ),
-    )
-    return validate_settings(secure, "the plan"), hosts
+def plan_secure_cluster_from_local(settings: ClusterSettings) -> tuple[ClusterSettings, list[Host]]:
+    """Return the settings and hosts that make a local cluster secure, on the same addresses."""
+    # The local cluster's load balancer is not carried over.
+    edge = EdgeSettings(drain_s=settings.edge.drain_s)
+    secure = msgspec.structs.replace(settings, secure=True, insecure=False, edge=edge)
+    return validate_settings(secure, "the plan"), [Host(node.id, (node,)) for node in settings.node]
 
 
 def plan_new_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> Host:

@@ -148,16 +148,8 @@ def advice_for_unknown_host(host: str) -> str:
 
 def copy_to_home_command(files: Sequence[str], host: str) -> str:
     """Return the command that copies files into root's home on a host."""
-    return f"scp {shlex.join(files)} {_scp_target(host)}:"
-
-
-def copy_database_commands(quoted_directory: str, host: str) -> list[str]:
-    """Return the commands that install a stopped node's directory on its host."""
-    return [
-        f"{ssh_command(host)} mkdir -p /var/lib/stele",
-        f"scp -rp {quoted_directory} {_scp_target(host)}:/var/lib/stele/",
-        f"{ssh_command(host)} chown -R stele: /var/lib/stele",
-    ]
+    sources = (f"./{file}" if file.startswith("-") else file for file in files)
+    return f"scp {shlex.join(sources)} {_scp_target(host)}:"
 
 
 def _scp_target(host: str) -> str:

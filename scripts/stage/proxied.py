@@ -64,7 +64,7 @@ class ProxiedCluster(LocalCluster):
         )
         secret = secrets.token_hex(32)
         if secure:
-            self.settings, hosts = plan_secure_cluster_from_local(self.settings, ())
+            self.settings, hosts = plan_secure_cluster_from_local(self.settings)
             create_cluster_directory(self.credentials, self.settings, hosts, secret)
             self.use_credentials()
         with self.var.lock_local_cluster(create=True):

@@ -33,12 +33,16 @@ scp() { cp "${@/://}"; }
 ssh() (cd "$1"; shift; eval "$*")
 python3() {
   test -f "$1"
-  if [ "$2" = install ]; then systemctl restart; else ln -sfn "$PWD/../.venv" "$2"; fi
+  if [ "$2" != install ]; then ln -sfn "$PWD/../.venv" "$2"
+  elif [ $# = 2 ]; then systemctl restart
+  else
+    ln -s "$PWD/../.venv" opt/stele; mkdir etc/stele; cp "$3" etc/stele/node.stele
+    systemctl start
+  fi
 }
 useradd() { :; }
 prometheus() { test -s "${1#*=}"; }
 systemctl() {
-  test -s etc/systemd/system/stele.service
   if [ "$1" = restart ]; then kill "$(cat pid)"; tail --pid "$(cat pid)" -f /dev/null; fi
   opt/stele/bin/stele run etc/stele/node.stele --directory data >> log 2>&1 &
   echo $! > pid

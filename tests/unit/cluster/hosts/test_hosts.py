@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from cluster.admin import api
 from cluster.admin.api import NoResponse
@@ -32,6 +33,7 @@ from cluster.secure.plan import (
 )
 from cluster.terminal import create_console
 from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.key_list import key_list_path
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.secret import read_secret
 from kvnode.config.template import render_cluster_file
@@ -39,7 +41,7 @@ from kvnode.config.writing import create_secret
 from kvnode.errors import ConfigError
 from kvnode.security.authority import certificate_hosts, certificate_subject
 from kvnode.security.identity import ANY_IPV4
-from kvnode.topology.settings import NodeSettings
+from kvnode.topology.settings import NodeSettings, StorageSettings
 from kvnode.views import routes
 from kvnode.views.members import ClusterView, RegionMembers
 from kvnode.views.nodes import TokensAndQuotasView
@@ -241,16 +243,8 @@ def test_new_host_is_added_to_every_node_file(prod):
 def test_local_cluster_converts_to_a_secure_cluster(tmp_path):
     """It keeps its id, secret, settings and node names, or its databases would be rejected."""
     old = plan_cluster(cluster_id=ID, nodes=3, regions=2, port_base=8000, config=None)
-    there, _ = plan_secure_cluster_from_local(old, [])
+    there, _ = plan_secure_cluster_from_local(old)
     assert (there.cluster_id, there.replication, there.node) == (ID, old.replication, old.node)
-    places = [HostSpec(node.id, f"10.0.0.{n}") for n, node in enumerate(old.node)]
-    apart, hosts = plan_secure_cluster_from_local(old, places)
-    assert [(one.id, one.region, one.zone) for one in apart.node] == [
-        (one.id, one.region, one.zone) for one in old.node
-    ]
-    assert {node.ports for host in hosts for node in host.nodes} == {(8000, 9000, 10000)}
-    with pytest.raises(UsageError, match=r"using the same names.*b3"):
-        plan_secure_cluster_from_local(old, places[:-1])
 
 
 def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, capsys, monkeypatch):
@@ -258,8 +252,8 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
     monkeypatch.chdir(tmp_path)
     hosts = [word for n in (1, 2, 3) for word in ("--node", f"a{n}=10.0.0.{n}")]
     out, _ = stele(capsys, "cluster", "new", "prod", *hosts)
-    assert "scp prod/a2.stele root@10.0.0.2:/etc/stele/node.stele\n" in out
-    assert "ssh root@10.0.0.2 'systemctl enable stele; systemctl restart stele'\n" in out
+    assert "stele.pyz prod/a2.stele root@10.0.0.2:\n" in out
+    assert "ssh root@10.0.0.2 python3 stele.pyz install a2.stele\n" in out
     assert max(map(len, out.splitlines())) <= 80
     out, _ = stele(capsys, "cluster", "new", "big", *hosts, "--per-host", "8", "-o", "json")
     assert [len(file["nodes"]) for file in json.loads(out)["files"]] == [8, 8, 8]
@@ -268,6 +262,8 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
     old = plan_cluster(cluster_id=ID, nodes=3, regions=1, port_base=8000, config=None)
     (var / "cluster.toml").write_text(render_cluster_file(old))
     create_secret(var / "cluster.secret")
+    moved = "cluster", "new", "moved", "--from", "var", *hosts
+    assert "pass --like instead" in stele(capsys, *moved, exit_code=2)[1]
     out, _ = stele(capsys, "cluster", "new", "same", "--from", "var")
     assert "run same/a2.stele --directory var/nodes\n" in out
     found = read_trust_bundle(tmp_path / "same" / "a2.stele")
@@ -506,3 +502,14 @@ def test_run_command_writes_settings_to_the_node_file_before_starting(prod, tmp_
     with pytest.raises(ConfigError, match="trusted_proxies"):
         supervisor.supervise_host_nodes(file, tmp_path / "data", config)
     assert read_cluster_file(file) == now
+
+
+def test_a_converted_cluster_finds_its_list_of_node_keys_where_it_is(tmp_path, capsys):
+    (var := tmp_path / "var").mkdir()
+    old = plan_cluster(cluster_id=ID, nodes=3, regions=1, port_base=8000, config=None)
+    old = replace(old, storage=StorageSettings(node_keys="{node}.keys"))
+    (var / "cluster.toml").write_text(render_cluster_file(old))
+    create_secret(var / "cluster.secret")
+    stele(capsys, "cluster", "new", str(tmp_path / "prod"), "--from", str(var))
+    file = tmp_path / "prod/a1.stele"
+    assert key_list_path(read_cluster_file(file).storage, file, "a1") == var / "a1.keys"

@@ -138,8 +138,7 @@ def test_the_key_is_written_only_where_it_matters_and_is_wanted(tmp_path):
 
 @pytest.mark.parametrize("cluster", [OLD, NEW], ids=["scattered", "grouped"])
 def test_rewritten_files_give_the_same_owners(cluster, tmp_path):
-    hosts = [parse_host_spec(f"{node.id}=host-{node.id}") for node in cluster.node]
-    secure = plan_secure_cluster_from_local(cluster, hosts)[0]
+    secure = plan_secure_cluster_from_local(cluster)[0]
     moved = parse_host_spec("a4=elsewhere")
     joined = (*cluster.node, plan_new_node(cluster, "a13"))
     texts = [

@@ -8,6 +8,7 @@ import pkgutil
 import re
 import sys
 import typing
+from collections import Counter
 from functools import cache
 from importlib.util import resolve_name
 from pathlib import Path, PurePath
@@ -146,6 +147,24 @@ WALL_CLOCK_READERS = {
         kvnode.storage.directory._truncate_or_replace kvnode.storage.__main__
     """,
 }
+#: The attributes that tell how a cluster is run, and the modules whose job it is to ask.
+QUESTIONS = frozenset(
+    {
+        *("is_remote", "has_grown", "is_service", "supervisor", "helm_release", "is_home_of"),
+        *("is_in_foreground", "is_controlled_by_root", "require_local_cluster"),
+    }
+)
+ASKING = "cluster.deployment cluster.directory cluster.runners cluster.serving"
+#: The other modules that still ask, with the number of their lines that do. Most of them choose
+#: the advice for the Helm chart, or the files to update. Never add to this list.
+STILL_ASKING = """
+    admin.settings admin.upgrade backup.restore.configuring backup.same_disk commands.access_log
+    commands.add*2 commands.backup*3 commands.backup_keys*2 commands.backup_warnings
+    commands.layout commands.like commands.options commands.repair*6 commands.restore*4
+    commands.serve commands.status*3 erasure.replay hosts.growth*3 hosts.members*4
+    hosts.rotation hosts.rotation_status*3 local.balancer_settings*2 local.foreground
+    local.launch*3 local.startup local.survey*2 secure.files
+"""
 COMMAND_LINES_MAX = 70
 #: The files in ``tests/unit`` that test no single module or folder.
 CROSS_CUTTING_TESTS = """
@@ -257,6 +276,32 @@ def test_each_folder_of_the_command_has_one_place_in_the_order(imports):
         if all(name.startswith("cluster.") for name in pair)
     ]
     assert find_cycle([(a, b) for a, b in ours if a != b]) == []
+
+
+def test_no_further_code_asks_how_a_cluster_is_run(modules):
+    """Give the runners or ``Advice`` a method instead, so that each way of running gets it."""
+    lines = {
+        (module.removeprefix("cluster."), node.lineno)
+        for module, tree in modules.items()
+        if within(module, ["cluster"]) and not within(module, ASKING.split())
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute) and node.attr in QUESTIONS
+    }
+    listed = (entry.partition("*") for entry in STILL_ASKING.split())
+    assert Counter(module for module, _ in lines) == {name: int(n or 1) for name, _, n in listed}
+
+
+def test_only_the_migration_parses_a_unit(modules, imports):
+    """The installer uses it to adopt a unit, and the store for a host that has no file yet."""
+    users = {a for a, b in imports if b == "cluster.deployment.migration"}
+    assert users == {"cluster.deployment.host_store", "cluster.install.checks"}
+    naming = {
+        module
+        for module, tree in modules.items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Constant) and "ExecStart" in str(node.value)
+    }
+    assert naming == {"cluster.deployment.migration", "cluster.install.units"}
 
 
 def test_no_function_of_a_command_is_long(modules):

@@ -26,7 +26,7 @@ ESCALATING = {
 }
 
 
-@incident("down", "up serve hosts service grown", quick="serve")
+@incident("down", "up serve hosts service grown terminal-grown", quick="serve")
 def stopped_node(site):
     for node in {site.nodes[0], site.nodes[-1]}:
         site.stop(node)
@@ -58,7 +58,7 @@ def other_cluster_on_the_port(site):
     site.follow_advice("down")
 
 
-@incident("hangs", "up serve service grown")
+@incident("hangs", "up serve service grown terminal-grown")
 def paused_node(site):
     site.sh(f"kill -STOP {(pid := site.pid('a1'))}")
     site.follow_advice("hangs")
@@ -307,7 +307,7 @@ def full_disk(site):
     assert site.pid("a1") == pid
 
 
-@incident("removed", "up serve service grown")
+@incident("removed", "up serve service grown terminal-grown")
 def files_replaced_under_a_running_node(site):
     data = site.data("a1")
     site.sh(f"cp -a {data} {data}.copy; rm -r {data}; mv {data}.copy {data}")
@@ -315,7 +315,7 @@ def files_replaced_under_a_running_node(site):
     _accept_copied_files(site)
 
 
-@incident("no-database", "up grown")
+@incident("no-database", "up grown terminal-grown")
 def lost_disk(site):
     site.stop("a1")
     site.sh(f"rm -r {site.data('a1')}")
@@ -351,7 +351,7 @@ def lost_disks(site):
     site.start_follower()
 
 
-@incident("recoverable", "up serve service grown")
+@incident("recoverable", "up serve service grown terminal-grown")
 def copy_of_a_running_node(site):
     """Its key files are newer than its tables. The start sets it aside, and restores the backup."""
     data = site.data("a1")

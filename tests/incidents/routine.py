@@ -23,7 +23,7 @@ _WARNING_PATTERN = re.compile(
 )
 
 
-@incident("routine", "up secure-up serve hosts service grown")
+@incident("routine", "up secure-up serve hosts service grown terminal-grown")
 def routine_commands(site):
     warnings = []
     for command in filter(None, map(str.strip, re.split("[;\n]", _COMMANDS))):

@@ -388,6 +388,41 @@ class InsecureServe(Serve):
     is_secure = False
 
 
+class GrownInTerminal(Serve):
+    """That node after ``stele add``. It listens on all addresses, so its peers get other ports."""
+
+    nodes = ("a1", "a2", "a3")
+
+    def open(self):
+        super().open()
+        places = [f"{node}=127.0.1.1" for node in self.nodes]
+        self.stele("add", *places, "--no-wait")
+        for node in self.nodes[1:]:
+            shutil.copy(self.var.node_file(node), self.root)
+            self.start(node)
+        self.stele("add", *places)
+
+    def stop(self, *nodes):
+        for node in nodes:
+            self.end(node)
+
+    def start(self, *nodes):
+        for node in nodes:
+            if node == "a1":
+                super().start()
+            else:
+                self.spawn(node, "run", f"{node}.stele", "--directory", "disks")
+
+    def _run_remotely(self, line):
+        """Only the peers have a service, so no advice for a1 may name one."""
+        stopped = [node for node in self.nodes[1:] if node not in self._processes]
+        assert stopped, line
+        if line.endswith("systemctl start stele"):
+            self.start(*stopped)
+        else:
+            assert "journalctl -u stele" in line
+
+
 class Hosts(LoopbackSite):
     """Three hosts that run ``stele run``, and a follower on the operator's machine."""
 
@@ -466,6 +501,7 @@ SITES = {
     "balanced": Balanced,
     "serve": Serve,
     "insecure-serve": InsecureServe,
+    "terminal-grown": GrownInTerminal,
     "hosts": Hosts,
     "distant-hosts": DistantHosts,
 }

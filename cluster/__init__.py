@@ -17,10 +17,10 @@ Each entry imports only from those above it, as ``tests/unit/test_architecture.p
     admin/          the client for the admin API
     secure/         the files of a secure cluster
     local/          the processes of a cluster on this machine
-    runners/        start and stop nodes, in each way of running them
     hosts/          changes the members and the credentials of a running cluster
     loading/        documents from files
     backup/         backup, restore and export
+    runners/        start, stop, add and replace nodes, in each way of running them
     serving/        the start of ``stele serve``
     install/        sets a host up as a service
     erasure/        erases documents, and checks the receipts

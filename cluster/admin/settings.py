@@ -53,9 +53,9 @@ def fetch_settings(cluster: Cluster) -> ClusterSettings:
     on_hosts = {
         key: setting.wanted
         for key, setting in view.settings.items()
-        if cluster.var.is_remote and own.get(key) == setting.default != setting.wanted
+        if own.get(key) == setting.default != setting.wanted
     }
-    return apply_overrides(settings, on_hosts | view.overrides)[0]
+    return apply_overrides(settings, cluster.var.site.adopt_values(on_hosts) | view.overrides)[0]
 
 
 def wait_for_change(cluster: Cluster, change: SettingsChange) -> ChangeOutcome:

@@ -60,9 +60,8 @@ def allow_same_disk(location: str, var: ClusterDirectory) -> None:
 
 
 def _shares_disk(location: str, var: ClusterDirectory) -> bool:
-    if is_url(location) or (var.is_remote and not var.has_grown):
+    if is_url(location) or not (own := var.site.data_directories()):
         return False
-    own = [*map(var.node_directory, var.node_names())] or [var.root]
     return _device_of(Path(location)) in map(_device_of, own)
 
 

@@ -29,7 +29,6 @@
     selection.py selects a document by its id or its key
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
     export_selection.py  selects the documents of `stele export`, and explains a miss
-    restore_helm.py           the advice of restores and backups in a release of the Helm chart
     backup_damage.py          `stele backup --heal`, and what a command shows about damage
     damage_reports.py         the cluster's list of damaged backups
     backup_interval.py        the option --interval of a follower

@@ -125,11 +125,12 @@ def search(
 
 def _hash(call: Invocation, request: AccessHashRequest) -> AccessHash:
     """Compute a hash with a local cluster's secret, or else request it from a node."""
-    if call.var.is_remote or not exists(call.var.secret_file):
+    secret_file = call.var.site.shared_secret_file
+    if not (secret_file and exists(secret_file)):
         return call.cluster.send_to_any(routes.HASH_FOR_ACCESS_LOG(body=request))
     cluster_id = bytes.fromhex(call.var.settings(allow_expired=True).cluster_id)
     try:
-        return hash_for_search(AccessHasher(read_secret(call.var.secret_file), cluster_id), request)
+        return hash_for_search(AccessHasher(read_secret(secret_file), cluster_id), request)
     except MalformedAdminRequest as error:
         raise UsageError(f"{error}.") from None
 

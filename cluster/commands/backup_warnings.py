@@ -7,7 +7,6 @@ from cluster.backup.format.manifest import Manifest
 from cluster.backup.same_disk import describe_shared_disk
 from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.commands.options import Invocation
-from cluster.commands.restore_helm import advise_on_saving
 from cluster.terminal import print_stderr
 from kvnode.runtime.paths import lexists
 from kvnode.views.findings import describe_finding
@@ -26,13 +25,8 @@ def warn_of_retained_copies(result: CleanUpResult) -> None:
 def describe_risks(call: Invocation, target: str, manifest: Manifest) -> list[str]:
     """Return why a backup may not survive the loss of its cluster, as lines of a run's result."""
     lines = [describe_shared_disk(target, call.var) if target else ""]
-    if release := call.var.advice.helm_release:
-        lines.append(advise_on_saving(release))
-    elif manifest.secure and not lexists(call.var.recovery_key_file):
-        lines.append(
-            "a restore also needs the recovery key; unless you have saved it, run `stele backup "
-            "recovery-key FILE` where ca.key is"
-        )
+    lacks_key = bool(manifest.secure) and not lexists(call.var.recovery_key_file)
+    lines.append(call.var.advice.remedies.describe_keys_to_save(lacks_recovery_key=lacks_key))
     return [*filter(None, lines)]
 
 

@@ -24,6 +24,7 @@ from cluster.commands.tables import AutoFitTable, format_min_max_range, node_tab
 from cluster.commands.wiped import fetch_former_disks
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.hosts import members as changes
+from cluster.runners.choice import runner_of
 from cluster.secure.plan import HostSpec
 from cluster.terminal import print_json, print_stderr, watch
 from kvnode.topology.ids import NodeId
@@ -141,11 +142,8 @@ def stage(
             "nothing to stage, because no layout change was given. Pass --add NODE, --remove "
             "NODE or --weight NODE=W."
         )
-    if add and call.var.is_remote:
-        raise UsageError(
-            f"--add works only for a local cluster, but the nodes of {call.var.root} run on other "
-            f"hosts. Use `stele add {add[0]}=HOST`."
-        )
+    if add:
+        runner_of(call).check_new_local_nodes(add)
     removed = call.cluster.nodes_named(remove or [])
     weights = {
         node.node_id: node_weight
@@ -288,7 +286,7 @@ def forget(call: Invocation, nodes: NodesArgument) -> None:
 
     Each node must have been decommissioned with `stele leave`, unless it never joined the cluster.
     """
-    changes.remove_nodes_from_cluster_files(call.cluster, nodes, call.console)
+    runner_of(call).forget(nodes)
     print_start_or_stop_result(call)
 
 

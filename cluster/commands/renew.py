@@ -12,13 +12,13 @@ from cluster.commands.hosts import CertificateHostNamesOption
 from cluster.commands.options import Invocation, OptionalNodesArgument
 from cluster.deployment.operator_file import OperatorFile
 from cluster.errors import UsageError
-from cluster.hosts import members
 from cluster.hosts.rotation_status import (
     Reports,
     expiring_operator_file_findings,
     fetch_presented_certificate,
     fetch_reports,
 )
+from cluster.runners.choice import runner_of
 from cluster.secure.ca_key import is_due_for_renewal
 from cluster.secure.files import ClusterFiles
 from cluster.secure.plan import parse_certificate_names
@@ -60,7 +60,7 @@ def renew(
         call.report(f"{call.var.credentials.cluster_file} has a new certificate")
     cluster = Cluster(call.var, partial(call.var.settings, allow_expired=True))
     hosts_in_file = {node.id: node.host for node in cluster.file.node}
-    members.sync_config_files_from_nodes(cluster, call.console)
+    runner_of(call).sync_files(cluster)
     current = [node for node in cluster.roster.current if region in (None, node.region)]
     selected, unreachable = [], []
     for member in cluster.nodes_named(nodes) if nodes else current:

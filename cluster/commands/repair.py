@@ -8,8 +8,6 @@ import typer
 from cluster import directory
 from cluster.admin.cluster import Cluster, ClusterUnreachable, unreachable_error
 from cluster.admin.jobs import show_progress_until_jobs_end, wait_until_probation_ends
-from cluster.backup.writer.running import now_ms
-from cluster.commands import hosts
 from cluster.commands.options import (
     Invocation,
     NodeArgument,
@@ -19,19 +17,15 @@ from cluster.commands.options import (
 )
 from cluster.commands.privileges import Privilege, needs
 from cluster.commands.status import print_start_or_stop_result
-from cluster.deployment.host_file import FIRST_NODE
-from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError
 from cluster.local import launch, processes
-from cluster.local.restoring import set_database_aside
-from cluster.local.startup import StartingProcess, initialise_nodes
+from cluster.local.startup import initialise_nodes
 from cluster.runners.choice import runner_of
-from cluster.runners.runner import report_readiness
+from cluster.runners.runner import Replacement
 from kvnode.views import routes
 from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.nodes import AdminJobProgress
-from kvnode.views.pasting import ADVICE_FOR_DATABASE_OF_POD, advice_to_take_back
 
 _InPlaceOption = Annotated[
     bool,
@@ -71,11 +65,6 @@ def replace(
     A rebuilt node is on probation until it has repaired with its peers, and the command waits for
     that too. It exits with code 1 if a peer that the node needs is unreachable.
     """
-    if nodes == [FIRST_NODE] and not in_place and _needs_its_backup(call):
-        _restore_served_node(call)
-        return
-    unready: Sequence[StartingProcess] = ()
-    rebuilt, ready = list(nodes), ""
     if not allows_second_takes:
         _reject_loss_of_takes(call.cluster, {node.partition("=")[0] for node in nodes})
     if in_place:
@@ -87,17 +76,11 @@ def replace(
                 raise unreachable_error([node])
             partitions = format_count(job[node.id].total, "partition")
             call.report(f"{node.id} was rebuilt from its peers: {partitions}")
-    elif call.var.is_remote:
-        rebuilt = hosts.replace_remote_hosts(call, nodes, wait=wait)
-        ready = f"{', '.join(rebuilt)} rebuilt and ready"
+        is_ready, rebuilt, ready = Replacement(True, nodes)
     else:
-        unready = launch.restart_with_empty_databases(call.var, nodes, call.console)
-        was = "was rebuilt and is ready" if len(nodes) == 1 else "were rebuilt and are ready"
-        ready = f"{', '.join(nodes)} {was}"
+        is_ready, rebuilt, ready = runner_of(call).replace(nodes, wait=wait)
     on_probation: list[Finding] = []
-    if unready:
-        report_readiness(call, unready, ready)
-    elif rebuilt:
+    if rebuilt:
         on_probation = wait_until_probation_ends(
             call.cluster,
             call.cluster.nodes_named(rebuilt),
@@ -108,42 +91,7 @@ def replace(
             call.report(str(describe_finding(finding, call.var.advice)))
         if ready and not on_probation:
             call.report(ready)
-    print_start_or_stop_result(call, is_unfinished=bool(unready or (wait and on_probation)))
-
-
-def _needs_its_backup(call: Invocation) -> bool:
-    var = call.var
-    is_served = not var.is_remote and var.host.backup is not None
-    return is_served and not has_database(var.node_directory(FIRST_NODE))
-
-
-def _restore_served_node(call: Invocation) -> None:
-    """Give the node of ``stele serve`` an empty database, which its next start restores."""
-    var = call.var
-
-    def empty_database() -> None:
-        var.node_directory(FIRST_NODE).mkdir(mode=0o700, parents=True, exist_ok=True)
-        (node,) = directory.nodes_by_name(var, [FIRST_NODE])
-        if aside := set_database_aside(var, node, now_ms()):
-            call.report(f"moved the old files of {FIRST_NODE} to {aside}; delete them later")
-        call.report(f"{FIRST_NODE} is restored from {var.host.backup} when it starts")
-
-    is_ready = runner_of(call, [FIRST_NODE]).repair([FIRST_NODE], empty_database)
-    print_start_or_stop_result(call, is_unfinished=not is_ready)
-
-
-def _advise_on_remote_databases(var: ClusterDirectory) -> str:
-    if var.advice.helm_release:
-        return ADVICE_FOR_DATABASE_OF_POD
-    advice = advice_to_take_back("NODE", "/var/lib/stele/NODE")
-    if var.has_grown:
-        # This host's old database may be recoverable although its inspection has failed.
-        paths = var.node_directory(FIRST_NODE).absolute(), var.node_file(FIRST_NODE).absolute()
-        advice += f". For {FIRST_NODE}, {advice_to_take_back(FIRST_NODE, *map(str, paths))}"
-    return (
-        f"To recover a node's database, {advice}. Then run `stele trust` if `stele doctor` "
-        "suggests it"
-    )
+    print_start_or_stop_result(call, is_unfinished=not is_ready or bool(wait and on_probation))
 
 
 def _reject_loss_of_takes(cluster: Cluster, replaced: Set[str]) -> None:
@@ -305,19 +253,14 @@ def recover_databases(call: Invocation) -> None:
     The old records are merged with the data stored since then, and nothing is deleted.
     """
     var = call.var
-    own = [node.id for node in call.cluster.file.node if var.is_home_of(node.id)]
+    own = var.site.own_processes([node.id for node in call.cluster.file.node])
     recoverable = {
         name: directories
         for name in own
         if (directories := processes.recoverable_damaged_databases(var, name))
     }
     if not recoverable:
-        for_database = _advise_on_remote_databases(var)
-        var.require_local_cluster(f"To recover a document, pass its id or --key. {for_database}.")
-        raise CommandError(
-            f"no node of {var.root} has a recoverable database. To recover a document, pass its "
-            "id or --key; to check the cluster, run `stele doctor`."
-        )
+        raise var.advice.remedies.for_no_old_database(var.root)
     if processes.file_lock_holder_pid(var.foreground_lock_file) == 1:
         raise CommandError(
             "stopping the node would end this container, and this command with it. Stop the "
@@ -326,7 +269,7 @@ def recover_databases(call: Invocation) -> None:
 
     def take_back() -> None:
         for node in directory.nodes_by_name(var, names):
-            initialise_nodes(var, [node], var.settings_file_of(node.id), "--take-back")
+            initialise_nodes(var, [node], var.site.settings_file_of(node.id), "--take-back")
             old = ", ".join(recoverable[node.id])
             call.report(f"{node.id} has recovered its data; you can delete {old} later")
 

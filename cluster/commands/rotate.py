@@ -19,7 +19,6 @@ from cluster.commands.options import (
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.deployment.operator_file import CA_KEY_FILE
 from cluster.directory import OPERATOR_CREDENTIALS_FILE
-from cluster.hosts import members
 from cluster.hosts.rotation import Progress, Rotation, fetch_progress
 from cluster.hosts.rotation_status import (
     installed_token_files,
@@ -28,6 +27,7 @@ from cluster.hosts.rotation_status import (
     service_name,
     token_arguments,
 )
+from cluster.runners.choice import runner_of
 from cluster.secure.files import CA_CERTIFICATE_FILE, ClusterFiles
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.runtime.paths import exists
@@ -108,7 +108,7 @@ class RotationInvocation(Invocation):
                 report=self.report,
             )
             self.cluster = rotation.cluster
-            members.sync_config_files_from_nodes(self.cluster, self.console)
+            runner_of(self).sync_files(self.cluster)
             yield rotation
 
     def print_progress(self, progress: Progress, step: str, *next_steps: str) -> None:

@@ -32,10 +32,10 @@ from cluster.commands.tables import (
 )
 from cluster.deployment.paths import FAILED_CHECK_FILE
 from cluster.directory import ClusterDirectory
-from cluster.hosts import members
 from cluster.hosts.rotation_status import credentials_findings
 from cluster.local import balancer, survey
 from cluster.local.balancer_settings import is_outdated
+from cluster.runners.choice import runner_of
 from cluster.terminal import create_console, live_display, print_json, watch
 from kvnode.topology.settings import LOAD_BALANCER_NAME, NodeSettings
 from kvnode.views import routes, tables
@@ -141,7 +141,7 @@ def _sync_files_and_check_health(call: Invocation, *, full: bool = False) -> Hea
     cluster = call.cluster
     # A node file belongs to its node, so only an operator's files are updated.
     if api.operator_file_of(cluster.file.node[0]) and cluster.roster.nodes != cluster.file.node:
-        members.sync_config_files_from_nodes(cluster, call.console)
+        runner_of(call).sync_files(cluster)
     return check_cluster_health(call, full=full)
 
 
@@ -160,22 +160,10 @@ def check_cluster_health(
     if nodes is None:
         extra_findings = [*_findings_of_full_check(cluster, views)] if full else []
         findings = survey.collect_findings(cluster, views, edge, extra_findings)
-        if call.var.advice.helm_release and _lacks_backup(views):
-            findings = [finding for finding in findings if finding.code != "no-backup"]
-            findings.append(make_finding("no-backup", "documents", kind="chart"))
+        findings = call.var.advice.remedies.adapt_findings(findings, views)
         return HealthSnapshot(views, edge, findings)
     findings = diagnose_node_subset(views, [edge.problem] if edge and edge.problem else [])
     return HealthSnapshot(views, edge, findings, is_subset=True)
-
-
-def _lacks_backup(views: Sequence[NodeView]) -> bool:
-    """A release of the chart is meant for production, so it needs a backup from the start."""
-    statuses = [view.status for view in views if view.status]
-    has_backup = any(
-        isinstance(status.backup_age_s, float) or status.followed_backup.complete_to_ms
-        for status in statuses
-    )
-    return bool(statuses) and not has_backup and all(status.backup_required for status in statuses)
 
 
 def _findings_of_full_check(cluster: Cluster, views: Sequence[NodeView]) -> Iterator[Finding]:
@@ -245,11 +233,9 @@ def format_status(
     """Return the output of ``stele status``: a table of nodes or zones, and any problems."""
     views = snapshot.node_statuses
     output: list[Printable] = [_node_table(var, views, show_all=show_all)]
-    if not var.is_remote and all(view.state is NodeState.DOWN for view in views):
-        return [
-            *output,
-            var.advice.rewrite_text("\nno node is running; start the cluster with `stele up`"),
-        ]
+    is_stopped = all(view.state is NodeState.DOWN for view in views)
+    if is_stopped and (advice := var.advice.remedies.for_stopped_cluster):
+        return [*output, var.advice.rewrite_text(f"\n{advice}")]
     ready = sum(view.state is NodeState.READY for view in views)
     count = sum(view.state is not NodeState.NOT_MEMBER for view in views)
     doctor = f"; run {var.advice.rewrite_command('stele doctor')} for advice" * (
@@ -313,8 +299,11 @@ def _format_key_usage(snapshot: HealthSnapshot) -> list[str]:
 def _node_table(
     var: ClusterDirectory, views: Sequence[NodeView], *, show_all: bool
 ) -> AutoFitTable:
-    # Remote processes cannot be inspected. Their cells stay empty, so the columns are omitted.
-    placeholder = "" if var.is_remote else "-"
+    own = var.site.own_processes([view.node.id for view in views])
+
+    def placeholder(view: NodeView) -> str:
+        # Remote processes cannot be inspected. Their cells stay empty, so the columns are omitted.
+        return "-" * (view.node.id in own)
 
     def status_cell(show: Callable[[list[NodeStatus]], str]) -> Callable[[Sequence[NodeView]], str]:
 
@@ -329,7 +318,7 @@ def _node_table(
 
     def uptime_cell(group: Sequence[NodeView]) -> str:
         ages_s = [view.process.age_s() for view in group if view.process]
-        return format_duration(min(ages_s)) if ages_s else placeholder * (len(group) == 1)
+        return format_duration(min(ages_s)) if ages_s else placeholder(group[0]) * (len(group) == 1)
 
     return node_table(
         views,
@@ -338,7 +327,7 @@ def _node_table(
             "state": _format_node_state_cell,
             "url": single_node_cell(lambda view: http_api_url(view.node)),
             "pid": single_node_cell(
-                lambda view: str(view.process.pid) if view.process else placeholder
+                lambda view: str(view.process.pid) if view.process else placeholder(view)
             ),
             "up": uptime_cell,
             "docs": status_cell(

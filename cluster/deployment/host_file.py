@@ -11,6 +11,8 @@ from typing import Final
 
 import msgspec
 
+from cluster.deployment.paths import TOKENS_DIRECTORY
+
 #: The node of ``stele serve``.
 FIRST_NODE: Final = "a1"
 
@@ -60,6 +62,11 @@ class HostFile(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def is_service(self) -> bool:
         return self.supervisor is Supervisor.SYSTEMD
+
+    @property
+    def tokens_directory(self) -> Path | None:
+        """The directory whose token files a timer of this host renews."""
+        return TOKENS_DIRECTORY if self.is_service else None
 
     def interval_options(self) -> list[str]:
         return [f"--interval={self.interval_s:g}"] if self.interval_s else []

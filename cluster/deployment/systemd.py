@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Literal
 
+from cluster.deployment.host_file import HostFile
 from cluster.errors import CommandError
 
 _END_OF_OUTPUT: Final = "exit code of the request: "
@@ -35,8 +36,11 @@ class Service:
         self._shell: subprocess.Popen[str] | None = None
 
     @contextmanager
-    def under_control(self) -> Iterator[None]:
-        """Run the shell that the other methods need."""
+    def under_control(self, host: HostFile) -> Iterator[None]:
+        """Run the shell that the other methods need, if this service runs ``host``."""
+        if not host.is_service:
+            yield
+            return
         self.is_controlled_by_root = os.geteuid() == 0
         with subprocess.Popen(  # noqa: S603 (a constant)
             ["/bin/sh", "-c", _CONTROL_SCRIPT],

@@ -32,12 +32,11 @@ from cluster.admin.cluster import Cluster
 from cluster.deployment.host_file import FIRST_NODE
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
-from cluster.hosts import addresses
+from cluster.hosts import addresses, self_restart
 from cluster.local import first_host, foreground, processes
 from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
 from cluster.planner import SINGLE_NODE_BALLAST_BYTES
-from cluster.runners import self_restart
 from cluster.secure.files import ClusterFiles
 from cluster.secure.plan import Host, HostSpec, plan_new_host
 from cluster.terminal import Report
@@ -69,28 +68,23 @@ class Growth(NamedTuple):
     names: Sequence[str]
 
 
-def is_single_node(cluster: Cluster) -> bool:
-    """Return whether a cluster is a served node without peers. Raises CommandError."""
+def is_interrupted(cluster: Cluster) -> bool:
+    """Return whether the node of a first host is still the only member. Raises CommandError."""
+    # A command that was interrupted may have left the node in its restart.
+    is_served = partial(processes.file_lock_holder_pid, cluster.var.foreground_lock_file)
+    foreground.wait_until_ready(cluster.file.node[0], lambda: bool(is_served()))
+    return len(jobs.fetch_current_layout(cluster, cluster.regions[0]).own_region_layout.ids) < 2
+
+
+def check_served_node(cluster: Cluster) -> None:
+    """Raise UsageError if the node of ``stele serve`` cannot get peers."""
     var = cluster.var
-    if var.has_grown:
-        # A command that was interrupted may have left the node in its restart.
-        is_served = partial(processes.file_lock_holder_pid, var.foreground_lock_file)
-        foreground.wait_until_ready(cluster.file.node[0], lambda: bool(is_served()))
-        return len(jobs.fetch_current_layout(cluster, cluster.regions[0]).own_region_layout.ids) < 2
-    if var.is_remote:
-        return False
-    if not processes.is_in_foreground(var, processes.find(var, FIRST_NODE)):
-        raise UsageError(
-            f"cannot add a host, because {var.root} is a local cluster that `stele serve` does not "
-            "run. Start its service, or add a local node with `stele layout stage --add NODE`."
-        )
     if foreground.is_rehearsal(var):
         raise UsageError(f"{var.root} is a rehearsal, so it cannot get other hosts.")
     if not cluster.is_secure:
         raise UsageError(
             f"cannot add a host, because {var.root} has no TLS. Serve it with --secure first."
         )
-    return True
 
 
 def count_copies(nodes: Iterable[str]) -> int:

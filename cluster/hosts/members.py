@@ -15,7 +15,7 @@ Rules
 """
 
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,7 +26,6 @@ from rich.console import Console
 from cluster.admin import discovery, jobs
 from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.admin.jobs import fetch_current_layout, fetch_layout_views, newest_layout_view
-from cluster.deployment.host_file import FIRST_NODE
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.local import balancer, launch, processes, startup
@@ -177,9 +176,11 @@ def stage_change(cluster: Cluster, region: str, change: StagedChanges) -> None:
     """Stage a layout change, and announce the addresses of the hosts that it adds."""
     first = jobs.layout_change_initiator(cluster, region)
     cluster.send(first, routes.STAGE_LAYOUT(body=change))
-    if cluster.is_secure and cluster.var.is_remote:
+    if cluster.is_secure:
         # A node with this name may have had another address, which other hosts' files still have.
-        _announce_moved_node_addresses(cluster, [first], change.add)
+        _announce_moved_node_addresses(
+            cluster, [first], cluster.var.site.addresses_to_announce(change.add)
+        )
     cluster.refresh()
 
 
@@ -217,12 +218,6 @@ def replace_host(cluster: Cluster, spec: HostSpec, console: Console) -> tuple[Pa
     """
     files = ClusterFiles(cluster.var)
     stem, names = files.find_host(spec.name)
-    if cluster.var.has_grown and FIRST_NODE in names:
-        raise UsageError(
-            f"{FIRST_NODE} is the first host, which also runs the backup and the renewals. If its "
-            "disk is empty, start its service. To move it, stop that service, and install the new "
-            "host with recovery.key and ca.key (see docs/three-hosts.md)."
-        )
     sync_config_files_from_nodes(cluster, console, distrusted=names)
     settings = cluster.file
     updated, host = plan_host_replacement(settings, names, stem, spec)
@@ -260,11 +255,11 @@ def sync_config_files_from_nodes(
     """Update this machine's cluster files with the nodes' current addresses and settings.
 
     New node files are derived from these files, and later commands get their first contacts from
-    them. No settings are copied from the nodes in ``distrusted``.
+    them. No settings are copied from the nodes in ``distrusted``. This is only for nodes on other
+    hosts, because a local cluster's nodes get their settings from these files.
     """
     var, files = cluster.var, ClusterFiles(cluster.var)
-    # A local cluster's nodes get their settings from this machine's cluster file.
-    if not var.is_remote or not cluster.responding:
+    if not cluster.responding:
         return
     settings, roster = cluster.file, cluster.roster
     # The Helm chart registers no addresses, and maintains the nodes in its files itself.
@@ -330,14 +325,37 @@ def _changed_settings(
                 yield table, key, common
 
 
-def remove_nodes_from_cluster_files(
-    cluster: Cluster, names: Sequence[str], console: Console
-) -> None:
-    """Remove nodes from the cluster's files. They must be stopped and no longer members."""
+def remove_local_nodes(cluster: Cluster, names: Sequence[str], console: Console) -> None:
+    """Remove nodes from the one file that lists them. They must be stopped and no members."""
     var = cluster.var
-    if cluster.is_secure:
-        # The nodes that remain may all be missing from the files.
-        sync_config_files_from_nodes(cluster, console, distrusted=names)
+
+    def write(updated: ClusterSettings, ids: Sequence[str]) -> None:
+        var.update_nodes_in_cluster_file(updated)
+        for name in ids if updated.secure else ():
+            var.node_file(name).unlink(missing_ok=True)
+
+    _remove_nodes(cluster, names, console, write)
+
+
+def remove_hosts(cluster: Cluster, names: Sequence[str], console: Console) -> None:
+    """Remove nodes from all of an operator's files. They must be stopped and no members."""
+
+    def write(updated: ClusterSettings, _: Sequence[str]) -> None:
+        for gone in ClusterFiles(cluster.var).write_settings_to_all_files(updated):
+            print_text(console, f"removed {gone}, which had no other nodes")
+
+    # The nodes that remain may all be missing from the files.
+    sync_config_files_from_nodes(cluster, console, distrusted=names)
+    _remove_nodes(cluster, names, console, write)
+
+
+def _remove_nodes(
+    cluster: Cluster,
+    names: Sequence[str],
+    console: Console,
+    write: Callable[[ClusterSettings, Sequence[str]], None],
+) -> None:
+    var = cluster.var
     settings, nodes = cluster.file, cluster.nodes_named(names)
     # A host's name stands for all of its nodes.
     names = [node.id for node in nodes]
@@ -353,13 +371,7 @@ def remove_nodes_from_cluster_files(
         updated = replace(settings, node=tuple(remaining))
         # Remove all nodes in one write: a partly removed region would have too few nodes to be
         # valid.
-        if settings.secure and var.is_remote:
-            for gone in ClusterFiles(var).write_settings_to_all_files(updated):
-                print_text(console, f"removed {gone}, which had no other nodes")
-        else:
-            var.update_nodes_in_cluster_file(updated)
-            for name in names if settings.secure else ():
-                var.node_file(name).unlink(missing_ok=True)
+        write(updated, names)
         for name in names:
             var.pid_file(name).unlink(missing_ok=True)
             print_text(console, f"removed {name} from {var.cluster_file}")

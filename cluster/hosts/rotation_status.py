@@ -13,7 +13,6 @@ from cluster.admin import api, discovery
 from cluster.admin.api import NoResponse
 from cluster.admin.cluster import Cluster, ClusterUnreachable, map_in_threads
 from cluster.deployment.operator_file import OperatorFile
-from cluster.deployment.paths import TOKENS_DIRECTORY
 from cluster.directory import ClusterDirectory
 from cluster.secure.files import ClusterFiles
 from kvnode.config.commands import quote_path
@@ -127,8 +126,8 @@ def expiring_operator_file_findings(own: OperatorFile, reports: Reports) -> Iter
 def installed_token_files(var: ClusterDirectory) -> dict[str, str]:
     """Return the files that the timer of this cluster's service renews, quoted, by their name."""
     with suppress(OSError):
-        if var.host.is_service:
-            return {file.name: quote_path(file) for file in TOKENS_DIRECTORY.iterdir()}
+        if directory := var.host.tokens_directory:
+            return {file.name: quote_path(file) for file in directory.iterdir()}
     return {}
 
 
@@ -197,7 +196,7 @@ def left_behind_finding(var: ClusterDirectory, node: NodeSettings, file: Path) -
     return make_finding(
         "rotation-missed",
         node.id,
-        kind="copy" if var.is_remote and not var.advice.helm_release else "restart",
+        kind=var.advice.remedies.kind_of_missed_rotation,
         host=node.host,
         file=str(file),
     )
@@ -226,8 +225,7 @@ def credentials_findings(
             yield make_finding("credentials-unread", *unread)
         return
     step = repeatable_step(stage)
-    # The chart's controller does not repeat a forced step, but a new pod gets the current file.
-    node_kind = "restart" if cluster.var.advice.helm_release else "node"
+    node_kind = cluster.var.advice.remedies.kind_of_lagging_node
     for name, reason in find_lagging(reports, own.stage, own.authority).items():
         kind = "service" if name.startswith(service_name("")) else node_kind
         severity = None if stage.is_rotating else Severity.CRITICAL

@@ -35,8 +35,12 @@ def is_outdated(var: ClusterDirectory, overrides: _Overrides) -> bool:
     return _is_running(var) and balancer.read_overrides(var) != _relevant(overrides)
 
 
+def _is_own(var: ClusterDirectory) -> bool:
+    return bool(var.site.own_processes([LOAD_BALANCER_NAME]))
+
+
 def _is_running(var: ClusterDirectory) -> bool:
-    return not var.is_remote and processes.find(var, LOAD_BALANCER_NAME) is not None
+    return _is_own(var) and processes.find(var, LOAD_BALANCER_NAME) is not None
 
 
 def refresh_overrides(var: ClusterDirectory) -> None:
@@ -53,7 +57,7 @@ def reconfiguring(
     var: ClusterDirectory, before: _Overrides, after: _Overrides, report: Callable[[str], None]
 ) -> Iterator[None]:
     """Reconfigure a local load balancer before or after a block that changes the overrides."""
-    if var.is_remote or balancer.read_overrides(var) == _relevant(after):
+    if not _is_own(var) or balancer.read_overrides(var) == _relevant(after):
         yield
         return
     repeated_before, repeated_after = (

@@ -242,6 +242,12 @@ def running_processes(var: ClusterDirectory) -> dict[str, Process]:
     return {name: process for name in names if (process := find(var, name)) is not None}
 
 
+def adoptable_processes(var: ClusterDirectory) -> dict[str, Process]:
+    """Return the running processes that a new supervisor takes over: all but a served node."""
+    served = file_lock_holder_pid(var.foreground_lock_file)
+    return {name: found for name, found in running_processes(var).items() if found.pid != served}
+
+
 def node_command(var: ClusterDirectory, node: str) -> list[str]:
     """Return the command line that runs a node of a local cluster."""
     is_secure = exists(var.node_file(node)) and read_cluster_file(var.cluster_file).secure

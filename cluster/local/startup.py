@@ -175,11 +175,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
     if processes.supervisor_pid(var) is None:
         # A new supervisor starts every process that has a pid file, so correct these files first. A
         # power cut leaves stale ones, and they are missing if VAR/run was removed.
-        running = {
-            name: process
-            for name, process in processes.running_processes(var).items()
-            if not processes.is_in_foreground(var, process)
-        }
+        running = processes.adoptable_processes(var)
         for name in {*var.process_names_with_pid_file()} - {*running}:
             var.pid_file(name).unlink()
         for name in {*running} - {*var.process_names_with_pid_file()}:

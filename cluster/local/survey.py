@@ -104,7 +104,7 @@ def _query_node(
             trouble = make_finding("silent", name, why=process_error)
         elif process:
             trouble = make_finding("hangs", name, why=reason, log=quote_path(var.log_file(name)))
-        elif var.is_home_of(name):
+        elif var.site.own_processes([name]):
             # The node belongs on this host, and has no process.
             trouble = make_finding("down", name)
         is_down = trouble.code in ("down", "taken")
@@ -230,7 +230,8 @@ def _load_balancer_findings(
 def _disk_findings(cluster: Cluster, views: Sequence[NodeView]) -> Iterator[Finding]:
     """Yield findings for local nodes with a missing database, or with leftover old databases."""
     var = cluster.var
-    own = [view for view in views if var.is_home_of(view.node.id)]
+    names = set(var.site.own_processes([view.node.id for view in views]))
+    own = [view for view in views if view.node.id in names]
     lost = {
         view.node.id: str(var.node_directory(view.node.id))
         for view in own

@@ -2,18 +2,25 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, override
+from typing import TYPE_CHECKING, Final, override
 
+from cluster.admin.cluster import Cluster
 from cluster.deployment.host_file import FIRST_NODE
-from cluster.errors import translate_keyboard_interrupt
+from cluster.errors import UsageError, translate_keyboard_interrupt
+from cluster.hosts.self_restart import restart_remote_nodes
 from cluster.local import credentials, launch, processes
 from cluster.local.preparation import is_running
 from cluster.local.startup import StartingProcess, wait_until_ready
 from cluster.local.survey import explain_stuck_startup
-from cluster.runners.runner import Launch, Runner, report_readiness
-from cluster.runners.self_restart import restart_remote_nodes
+from cluster.runners.runner import Launch, Replacement, Runner, report_readiness
 from kvnode.runtime.paths import exists
 from kvnode.topology.settings import LOAD_BALANCER_NAME
+
+if TYPE_CHECKING:
+    from cluster.secure.plan import HostSpec
+
+# ``cluster.hosts`` creates certificates, and takes longer to import than a start of nodes.
+# ruff: noqa: PLC0415
 
 #: After a repair, how long nodes may make no progress before their reason is looked for.
 _FIRST_WAIT_S: Final = 5.0
@@ -73,7 +80,7 @@ class Background(Runner):
             self._stop_for_restart(names)
             return self._leave_start_to_operator()
         if not at_once and self._restarts_itself(names):
-            if self._call.cluster.is_secure and not self._var.has_grown:
+            if self._call.cluster.is_secure and not self._var.site.has_grown:
                 credentials.update_node_files(self._var, names)
             restart_remote_nodes(self._call.cluster, names, self._call.report)
             return True
@@ -132,6 +139,45 @@ class Background(Runner):
         else:
             report_readiness(self._call, unready, "the cluster is ready")
         return not unready
+
+    @override
+    def replace(self, arguments: Sequence[str], *, wait: bool) -> Replacement:
+        unready = launch.restart_with_empty_databases(self._var, arguments, self._call.console)
+        if unready:
+            report_readiness(self._call, unready, "")
+            return Replacement(is_ready=False)
+        was = "was rebuilt and is ready" if len(arguments) == 1 else "were rebuilt and are ready"
+        return Replacement(True, arguments, f"{', '.join(arguments)} {was}")
+
+    @override
+    def add_hosts(self, specs: Sequence[HostSpec], per_host: int, *, wait: bool) -> object:
+        from cluster.hosts import growth, joining
+
+        def is_only_member() -> bool:
+            if not processes.is_in_foreground(self._var, processes.find(self._var, FIRST_NODE)):
+                raise UsageError(
+                    f"cannot add a host, because {self._var.root} is a local cluster that `stele "
+                    "serve` does not run. Start its service, or add a local node with `stele "
+                    "layout stage --add NODE`."
+                )
+            growth.check_served_node(self._call.cluster)
+            return True
+
+        return joining.grow(self._call, specs, per_host, wait=wait, is_only_member=is_only_member)
+
+    @override
+    def check_new_local_nodes(self, names: Sequence[str]) -> None:
+        return
+
+    @override
+    def forget(self, names: Sequence[str]) -> None:
+        from cluster.hosts import members
+
+        members.remove_local_nodes(self._call.cluster, names, self._call.console)
+
+    @override
+    def sync_files(self, cluster: Cluster) -> None:
+        return
 
     @override
     def log_files(self, names: Sequence[str]) -> dict[str, Path]:

@@ -34,7 +34,7 @@ _POLL_INTERVAL_S: Final = 0.25
 
 def restart_nodes(call: Call, named: Sequence[str], *, every_node: bool, at_once: bool) -> bool:
     """Restart the named processes, and return whether all are ready. Raises CommandError."""
-    cluster, is_remote = call.cluster, call.var.is_remote
+    cluster, is_remote = call.cluster, call.var.site.is_remote
     # Nodes on other hosts restart themselves, so they must be running and accept the operator.
     candidates = cluster.nodes if is_remote and not at_once else cluster.roster.nodes
     names = process_names(call, [*(node.id for node in candidates if every_node), *named])
@@ -79,7 +79,7 @@ def restart_in_turn(
         view.node.id: view.node
         for view in views
         if view.state is NodeState.READY
-        or (cluster.var.is_remote and view.state is NodeState.NOT_READY)
+        or (cluster.var.site.is_remote and view.state is NodeState.NOT_READY)
     }
     remaining = list(names)
     for step in filter(None, steps):
@@ -88,7 +88,7 @@ def restart_in_turn(
         )
         if missing := next(filter(None, needed), None):
             # For other hosts, this advice is rewritten into the service manager's command.
-            forced = step if cluster.var.is_remote else ["--at-once", *remaining]
+            forced = step if cluster.var.site.is_remote else ["--at-once", *remaining]
             raise CommandError(
                 f"restarting {format_list(step)} is unsafe, because other nodes are not "
                 f"ready: {format_list(missing)}. Not restarted: {format_list(remaining)}. Run "

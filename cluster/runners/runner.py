@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from cluster.admin.cluster import Cluster
 from cluster.deployment.systemd import Service
@@ -12,6 +12,9 @@ from cluster.local.startup import StartingProcess
 from cluster.terminal import Report
 from kvnode.views.follower import WAIT_ADVICE
 from kvnode.views.nodes import AWAITING_FOLLOWER_REASON
+
+if TYPE_CHECKING:
+    from cluster.secure.plan import HostSpec
 
 #: Creates a local cluster if necessary, starts it, and returns the processes that are not ready.
 Launch = Callable[[], list[StartingProcess]]
@@ -25,6 +28,16 @@ class Call(Report, Protocol):
 
     @property
     def cluster(self) -> Cluster: ...
+
+
+class Replacement(NamedTuple):
+    """The result of ``Runner.replace``."""
+
+    is_ready: bool
+    #: The nodes that their peers have rebuilt, which are then on probation.
+    rebuilt: Sequence[str] = ()
+    #: What to report once that probation has ended.
+    message: str = ""
 
 
 class Runner(ABC):
@@ -64,6 +77,26 @@ class Runner(ABC):
     @abstractmethod
     def repair(self, names: Sequence[str], change: Callable[[], None]) -> bool:
         """Stop nodes, change their files under the directory's lock, and start them again."""
+
+    @abstractmethod
+    def replace(self, arguments: Sequence[str], *, wait: bool) -> Replacement:
+        """Start nodes again with empty databases. An argument is NODE or NODE=HOST."""
+
+    @abstractmethod
+    def add_hosts(self, specs: Sequence[HostSpec], per_host: int, *, wait: bool) -> object:
+        """Add other hosts to the cluster, and return the result to print as JSON."""
+
+    @abstractmethod
+    def check_new_local_nodes(self, names: Sequence[str]) -> None:
+        """Fail with the command to use, unless nodes can be added on this machine."""
+
+    @abstractmethod
+    def forget(self, names: Sequence[str]) -> None:
+        """Remove nodes that have left the cluster from its files."""
+
+    @abstractmethod
+    def sync_files(self, cluster: Cluster) -> None:
+        """Bring this machine's files up to date with the nodes, if those have their own."""
 
     @abstractmethod
     def log_files(self, names: Sequence[str]) -> dict[str, Path]:

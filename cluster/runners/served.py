@@ -13,18 +13,43 @@ from pathlib import Path
 from typing import Final, override
 
 from cluster.deployment.host_file import FIRST_NODE
+from cluster.directory import has_database, nodes_by_name
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import launch, processes, startup
 from cluster.local.startup import StartingProcess
 from cluster.runners.background import Background
-from cluster.runners.runner import Launch
+from cluster.runners.runner import Launch, Replacement
 from kvnode.runtime.paths import exists
 
 _START_TIMEOUT_S: Final = 300.0
 _POLL_INTERVAL_S: Final = 0.05
 
 
-class Terminal(Background):
+class _Served(Background):
+    """A node without peers has only its backup from which to be rebuilt."""
+
+    @override
+    def replace(self, arguments: Sequence[str], *, wait: bool) -> Replacement:
+        is_restorable = [*arguments] == [FIRST_NODE] and self._var.host.backup is not None
+        if not is_restorable or has_database(self._var.node_directory(FIRST_NODE)):
+            return super().replace(arguments, wait=wait)
+        return Replacement(self.repair([FIRST_NODE], self._empty_database))
+
+    def _empty_database(self) -> None:
+        """Give the node an empty database, which its next start restores."""
+        # These take longer to import than a start of nodes.
+        from cluster.backup.writer.running import now_ms  # noqa: PLC0415
+        from cluster.local.restoring import set_database_aside  # noqa: PLC0415
+
+        var, report = self._var, self._call.report
+        var.node_directory(FIRST_NODE).mkdir(mode=0o700, parents=True, exist_ok=True)
+        (node,) = nodes_by_name(var, [FIRST_NODE])
+        if aside := set_database_aside(var, node, now_ms()):
+            report(f"moved the old files of {FIRST_NODE} to {aside}; delete them later")
+        report(f"{FIRST_NODE} is restored from {var.host.backup} when it starts")
+
+
+class Terminal(_Served):
     """The operator runs ``stele serve``, so ``launch`` rejects a start of its node."""
 
     @override
@@ -32,7 +57,7 @@ class Terminal(Background):
         return self._leave_start_to_operator()
 
 
-class Systemd(Background):
+class Systemd(_Served):
     """The service ``stele`` runs ``stele serve``."""
 
     @override
@@ -119,7 +144,7 @@ class Systemd(Background):
     def _restarts_itself(self, names: Sequence[str]) -> bool:
         """Root restarts the service, which checks a node without peers against its backup again."""
         service = self._call.service
-        if service.is_controlled_by_root and not self._var.has_grown and service.is_started():
+        if service.is_controlled_by_root and not self._var.site.has_grown and service.is_started():
             return False
         return super()._restarts_itself(names)
 

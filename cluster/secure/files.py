@@ -65,7 +65,8 @@ _HOST_PATH_BY_TABLE: Final = {"storage": "node_keys", "log": "access"}
 def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
     """Return the id and secrets of an existing cluster, so that a new one can reuse them."""
     settings = read_cluster_file(var.cluster_file)
-    if var.credentials.has_cluster() and (settings.secure or not var.is_remote):
+    # A cluster file without TLS is its own ``credentials``, and has no CA beside it.
+    if var.credentials.has_cluster() and (settings.secure or var.credentials != var):
         keys = _read_current_ca_key_file(var.credentials.cluster_file)
     elif exists(var.inherited_ca_key_file):
         keys = CaKeyFile.read(var.inherited_ca_key_file)

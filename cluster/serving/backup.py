@@ -40,12 +40,13 @@ def prepare(
 
     Returns the node, and the options with which to run it.
     """
-    if not var.has_grown:
-        var.require_local_cluster("Back them up with `stele backup TARGET --follow`.")
+    if not var.site.has_grown:
+        advice = "Back them up with `stele backup TARGET --follow`."
+        var.site.prepare_local_change(advice, create=False)
     host = DirectoryHost(var, options, _read_given_keys(var, key_file), ca_key_file)
     if had_data := host.has_data:
         _record_consent(var, options, target)
-    if var.has_grown and host.has_data:
+    if var.site.has_grown and host.has_data:
         # The first of several hosts leaves the comparison with the backup to its follower.
         host.open_cluster()
     elif restoration := start(host, target, wishes, call):
@@ -54,7 +55,7 @@ def prepare(
     if not had_data:
         # A start that is rejected leaves no directory behind.
         _record_consent(var, options, target)
-    if not var.has_grown:
+    if not var.site.has_grown:
         try:
             save_writer_id(var, read_writer_id(var) or generate_writer_id())
         except OSError as error:

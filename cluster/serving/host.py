@@ -92,7 +92,7 @@ class DirectoryHost:
     def open_cluster(self) -> None:
         var = self._var
         startup.reject_key_of_other_cluster(var, self._keys)
-        if var.has_grown:
+        if var.site.has_grown:
             self.node = first_host.prepare(var, self._options, print_stderr)
         else:
             options = self._options._replace(must_restore=True)

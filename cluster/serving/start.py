@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from cluster.admin.cluster import Cluster
 from cluster.deployment import host_store
 from cluster.deployment.host_file import HostFile, Supervisor
 from cluster.directory import ClusterDirectory
@@ -17,6 +18,7 @@ from cluster.local.foreground import ServeOptions
 from cluster.serving import key_move
 from cluster.terminal import Report, print_stderr
 from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 
 # ruff: noqa: PLC0415
 
@@ -85,7 +87,7 @@ def check_options(
         raise UsageError(f"--rehearse writes to no backup. Omit {option}.")
     if options.as_is and backup.salvage:
         raise UsageError("--as-is restores nothing. Omit it, or omit --salvage.")
-    if var.has_grown and (options.is_rehearsal or backup.salvage):
+    if var.site.has_grown and (options.is_rehearsal or backup.salvage):
         raise UsageError(f"{var.root} has peers, so it is never restored. Use an empty DIR.")
 
 
@@ -97,7 +99,7 @@ def prepare(
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     key_move.require_linked_keys(var)
     if backup.target is None:
-        prepare_node = first_host.prepare if var.has_grown else foreground.prepare
+        prepare_node = first_host.prepare if var.site.has_grown else foreground.prepare
         ready = Prepared(prepare_node(var, options, print_stderr), options)
     else:
         ready = _prepare_with_backup(var, options, backup.target, backup, progress)
@@ -118,6 +120,15 @@ def prepare(
             "the next start."
         )
     return ready._replace(follower=[*ready.follower, *host.interval_options()])
+
+
+def warn_of_interrupted_growth(cluster: Cluster, node: NodeSettings) -> None:
+    """A first host relies on its peers to notice a rollback, so warn if it has none."""
+    if cluster.var.site.has_grown and len(cluster.send(node, routes.RING()).owners[0]) == 1:
+        print_stderr(
+            f"stele: {node.id} has the only copy of its documents, and would not notice a rollback "
+            "of its disk. Repeat the interrupted `stele add`."
+        )
 
 
 def _move_keys(var: ClusterDirectory, keys: Path) -> None:

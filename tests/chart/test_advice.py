@@ -249,7 +249,7 @@ def test_controller_messages_name_no_temporary_file(monkeypatch):
 def test_every_cited_section_of_the_manual_exists():
     sources = [
         path.read_text()
-        for folder in ("deploy/helm", "cluster/commands", "kvnode/views")
+        for folder in ("deploy/helm", "cluster", "kvnode/views")
         for path in (TREE / folder).rglob("*")
         if path.suffix in (".py", ".txt", ".yaml")
     ]

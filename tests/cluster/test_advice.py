@@ -237,7 +237,9 @@ def test_drained_node_returns_to_service(operator):
 
 def test_node_without_its_disk_is_rebuilt_and_the_old_disk_is_accounted_for(operator):
     operator.lose_disk("a3")
-    operator.follow(operator.wait_for("is down" if operator.var.is_remote else "no database")[0])
+    operator.follow(
+        operator.wait_for("is down" if operator.var.site.is_remote else "no database")[0]
+    )
     operator.follow(operator.wait_for("erasure cannot reach")[0])
     operator.wait_until_solved()
 
@@ -330,7 +332,7 @@ def test_rotation_is_finished(secure):
 
 
 def test_console_names_the_current_host_of_a_node_that_has_moved(operator):
-    if not operator.var.is_remote:
+    if not operator.var.site.is_remote:
         pytest.skip("the nodes of a local cluster do not move")
     operator.lose_disk("a3")
     operator.stele("replace", "a3=127.0.1.33", "--no-wait")

@@ -22,10 +22,9 @@ from cluster.admin import api, jobs
 from cluster.admin.cluster import Cluster
 from cluster.backup.restore import takeover
 from cluster.directory import ClusterDirectory
-from cluster.hosts import members
+from cluster.hosts import members, self_restart
 from cluster.local import first_host
 from cluster.local.preparation import is_running
-from cluster.runners import self_restart
 from cluster.secure.files import ClusterFiles
 from kvnode.security.authority import certificate_hosts, expires_at_s
 from kvnode.views import routes
@@ -128,7 +127,7 @@ def test_nothing_is_converted_until_all_new_hosts_respond(single):
     with socket.create_server((NEW_HOST, single.port)):
         assert f"uses {NEW_HOST} port {single.port}" in single.stele(*ADD, exit_code=1)
     assert "python3 stele.pyz install a3.stele" in single.stele(*ADD, "--no-wait")
-    assert (single.var.has_grown, single.var.node_file("a1").read_bytes()) == (False, before)
+    assert (single.var.site.has_grown, single.var.node_file("a1").read_bytes()) == (False, before)
     # The files of hosts that never come must not cost the certificate a name.
     single.stele("renew", "--name", "store.example", "--name", "late.example")
     single.stele("renew")
@@ -144,7 +143,7 @@ def grown(single):
     for port in (single.port + 3, single.port + 6):
         wait_until(partial(is_listening, port), WITHIN_S)
     single.stele(*ADD, "--no-wait")
-    assert not single.var.has_grown
+    assert not single.var.site.has_grown
 
     def kill_after(owner, name):
         step = getattr(owner, name)

@@ -186,7 +186,7 @@ def expired_operator_certificate(site):
 
 @incident("barred", "secure-up serve hosts")
 def expired_node_certificate(site):
-    _expire(site, site.node_file("a1") if site.var.is_remote else site.var.node_file("a1"))
+    _expire(site, site.node_file("a1") if site.var.site.is_remote else site.var.node_file("a1"))
     site.follow_advice("barred")
 
 
@@ -202,7 +202,7 @@ def node_file_of_another_cluster(site):
 
 def _read_with_token(site, file):
     node, authority = site.var.settings().node[0], f"{site.directory}/ca.crt"
-    if not site.var.is_remote:
+    if not site.var.site.is_remote:
         authority = f"{site.directory}/cluster.credentials/ca.crt"
     return site.sh(
         f"curl -s --noproxy '*' -o /dev/null -w '%{{http_code}}' --cacert {authority} "

@@ -8,7 +8,6 @@ import pkgutil
 import re
 import sys
 import typing
-from collections import Counter
 from functools import cache
 from importlib.util import resolve_name
 from pathlib import Path, PurePath
@@ -66,7 +65,6 @@ LAYERS = """
     cluster.admin
     cluster.secure
     cluster.local
-    cluster.runners
     cluster.hosts
     cluster.loading
     cluster.backup
@@ -77,6 +75,7 @@ LAYERS = """
     cluster.backup.nodes
     cluster.backup.writer
     cluster.backup.restore
+    cluster.runners
     cluster.serving
     cluster.install
     cluster.erasure
@@ -147,24 +146,26 @@ WALL_CLOCK_READERS = {
         kvnode.storage.directory._truncate_or_replace kvnode.storage.__main__
     """,
 }
-#: The attributes that tell how a cluster is run, and the modules whose job it is to ask.
-QUESTIONS = frozenset(
-    {
-        *("is_remote", "has_grown", "is_service", "supervisor", "helm_release", "is_home_of"),
-        *("is_in_foreground", "is_controlled_by_root", "require_local_cluster"),
-    }
-)
-ASKING = "cluster.deployment cluster.directory cluster.runners cluster.serving"
-#: The other modules that still ask, with the number of their lines that do. Most of them choose
-#: the advice for the Helm chart, or the files to update. Never add to this list.
-STILL_ASKING = """
-    admin.settings admin.upgrade backup.restore.configuring backup.same_disk commands.access_log
-    commands.add*2 commands.backup*3 commands.backup_keys*2 commands.backup_warnings
-    commands.layout commands.like commands.options commands.repair*6 commands.restore*4
-    commands.serve commands.status*3 erasure.replay hosts.growth*3 hosts.members*4
-    hosts.rotation hosts.rotation_status*3 local.balancer_settings*2 local.foreground
-    local.launch*3 local.startup local.survey*2 secure.files
+#: The attributes that tell how a cluster is run, and the names that do.
+QUESTIONS = """
+    is_remote has_grown is_service supervisor is_in_foreground is_controlled_by_root
+    helm_release _helm_release
 """
+KINDS = """
+    own_helm_release ThisMachine OtherHosts FirstOfSeveralHosts OfHosts OfFirstHost OfChart
+    Background Terminal Systemd Remote Grown
+"""
+#: The modules that may ask, besides those that define the answers.
+ASKING = {
+    "the runners": """
+        runners.choice runners.background runners.served runners.rolling
+        deployment.systemd deployment.advice
+    """,
+    "the start's decision": "serving.start serving.backup serving.host",
+}
+ANSWERING = (
+    "deployment.host_file deployment.sites deployment.remedies deployment.chart runners.remote"
+)
 COMMAND_LINES_MAX = 70
 #: The files in ``tests/unit`` that test no single module or folder.
 CROSS_CUTTING_TESTS = """
@@ -278,17 +279,31 @@ def test_each_folder_of_the_command_has_one_place_in_the_order(imports):
     assert find_cycle([(a, b) for a, b in ours if a != b]) == []
 
 
-def test_no_further_code_asks_how_a_cluster_is_run(modules):
-    """Give the runners or ``Advice`` a method instead, so that each way of running gets it."""
-    lines = {
-        (module.removeprefix("cluster."), node.lineno)
+def modules_that_ask(modules):
+    names, attributes = {*KINDS.split()}, {*QUESTIONS.split(), *KINDS.split()}
+
+    def asks(node):
+        if isinstance(node, ast.Attribute):
+            return node.attr in attributes
+        return isinstance(node, ast.Name) and node.id in names
+
+    return {
+        module.removeprefix("cluster.")
         for module, tree in modules.items()
-        if within(module, ["cluster"]) and not within(module, ASKING.split())
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Attribute) and node.attr in QUESTIONS
+        if within(module, ["cluster"]) and any(map(asks, ast.walk(tree)))
     }
-    listed = (entry.partition("*") for entry in STILL_ASKING.split())
-    assert Counter(module for module, _ in lines) == {name: int(n or 1) for name, _, n in listed}
+
+
+def test_only_the_runners_and_the_start_ask_how_a_cluster_is_run(modules):
+    """Give ``Runner``, ``Site`` or ``Remedies`` a method, so that each way of running gets it."""
+    assert modules_that_ask(modules) == {*" ".join((*ASKING.values(), ANSWERING)).split()}
+
+
+@pytest.mark.parametrize(
+    "source", ["var.site.is_remote", "isinstance(runner, Systemd)", "own_helm_release()"]
+)
+def test_question_about_the_way_of_running_is_found(source):
+    assert modules_that_ask({"cluster.commands.new": ast.parse(source)}) == {"commands.new"}
 
 
 def test_only_the_migration_parses_a_unit(modules, imports):

@@ -95,8 +95,9 @@ REASONS = {
     "backups or the node, and fix nothing.": """
         backup.restore.finalizing.restore_format*2 commands.backup_keys.warn_of_dropped_recipients
         commands.backup_warnings.warn_if_operator_file_expires
-        commands.backup_warnings.warn_of_retained_copies*2 commands.serve._announce*2
+        commands.backup_warnings.warn_of_retained_copies*2 commands.serve._announce
         commands.serve._set_up_redis_port serving.host._warn_of_shared_disk
+        serving.start.warn_of_interrupted_growth
     """,
     "The key is exposed already. Using it exposes nothing more, and a restore may depend on "
     "it.": """

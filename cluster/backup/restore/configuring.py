@@ -231,9 +231,8 @@ def _restore_settings(
             )
         if outcome.awaiting_restart:
             result.notes.append("some settings take effect only after `stele restart --all`")
-        has_load_balancer = cluster.var.is_remote and not cluster.var.advice.helm_release
-        if has_load_balancer and any(key in LOAD_BALANCER_KEYS for key in result.applied):
-            result.notes.append("update your load balancer with the output of `stele edge config`")
+        if any(key in LOAD_BALANCER_KEYS for key in result.applied):
+            result.notes += cluster.var.advice.remedies.for_load_balancer
     return [
         replace(item, reason=rejected.get(item.name, item.reason))
         for item in differences

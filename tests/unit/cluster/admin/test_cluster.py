@@ -12,6 +12,7 @@ from cluster.admin import api
 from cluster.admin.cluster import ClusterDenied, ClusterUnreachable
 from cluster.admin.settings import fetch_settings
 from cluster.commands.wiped import fetch_former_disks
+from cluster.deployment.sites import OtherHosts
 from cluster.directory import ClusterDirectory
 from cluster.planner import plan_cluster
 from cluster.runners.rolling import find_needed_peers
@@ -131,7 +132,7 @@ def test_settings_come_from_the_cluster_and_from_the_hosts_files(monkeypatch):
     running = RunningSettings(with_values(SETTINGS, {"documents.reuse_deleted_keys": True}))
     running.set_overrides({"http.request_timeout_ms": 1234})
     running.set_copies(5)
-    monkeypatch.setattr(ClusterDirectory, "is_remote", True)
+    monkeypatch.setattr(ClusterDirectory, "site", property(OtherHosts))
     views = [view_of("a1", list(NODES))]
     found = fetch_settings(connect(monkeypatch, ["a1"], views, lambda *_: running.report()))
     assert ids(found.node) == list(NODES)

@@ -47,7 +47,7 @@ def test_run_after_a_loss_prints_the_earlier_time_and_a_command_for_this_cluster
     manifest = Manifest(1, "5e" * 16, 16, 1_000, "", layers=[layer])
     clean_up = CleanUpResult(0, RetainedCopies(), None, (), None)
     result = BackupRunResult(layer, manifest, 0, 0, judge(facts, []), clean_up)
-    monkeypatch.setattr(Invocation, "cluster", SimpleNamespace(is_secure=False))
+    monkeypatch.setattr(Invocation, "cluster", SimpleNamespace(is_secure=False, id="5e" * 16))
     monkeypatch.setattr(backup, "run_backup", lambda *_, **__: result)
     monkeypatch.setattr(backup, "record_backup_run", lambda *_: None)
     monkeypatch.setattr(backup, "warn_if_operator_file_expires", lambda _: None)

@@ -163,7 +163,7 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
     sent = []
     monkeypatch.setattr(members, "fetch_layout_views", lambda *_, **__: views)
     fake_admin_api(monkeypatch, lambda node, request: sent.append((node.id, request.body)))
-    members.remove_nodes_from_cluster_files(Cluster(var), ["a4"], Console())
+    members.remove_local_nodes(Cluster(var), ["a4"], Console())
     assert sent == [("a1", StagedChanges(remove=(a4.node_id,)))]
     assert "a4" not in [node.id for node in var.settings().node]
 
@@ -180,11 +180,11 @@ def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monke
     monkeypatch.setattr(members, "fetch_layout_views", all_views)
     every = ["b1", "b2", "b3", "b4"]
     with pytest.raises(ClusterUnreachable, match="stele region gone b"):
-        members.remove_nodes_from_cluster_files(Cluster(var), every, Console())
+        members.remove_local_nodes(Cluster(var), every, Console())
     fake_admin_api(monkeypatch, gone_regions=["b"])
     with pytest.raises(CommandError, match="stele forget b1 b2 b3 b4"):
-        members.remove_nodes_from_cluster_files(Cluster(var), ["b1"], Console())
-    members.remove_nodes_from_cluster_files(Cluster(var), every, Console())
+        members.remove_local_nodes(Cluster(var), ["b1"], Console())
+    members.remove_local_nodes(Cluster(var), every, Console())
     assert var.settings().region_names == ("a",)
 
 

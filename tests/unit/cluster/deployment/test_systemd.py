@@ -95,9 +95,9 @@ def test_first_host_is_the_home_of_its_own_node_only(tmp_path):
     var = ClusterDirectory(tmp_path)
     for name in ("run", "cluster.credentials"):
         (tmp_path / name).mkdir()
-    assert var.is_home_of("a2")
+    assert var.site.own_processes(["a1", "a2"]) == ["a1", "a2"]
     (tmp_path / "operator.stele").touch()
-    assert (var.is_home_of("a1"), var.is_home_of("a2")) == (True, False)
+    assert var.site.own_processes(["a1", "a2"]) == ["a1"]
 
 
 @pytest.mark.parametrize("is_service", [False, True])

@@ -5,6 +5,7 @@
     growth.py       gives the node of ``stele serve`` its first peers
     joining.py      prints the steps for new and replaced hosts, and waits for them
     rejoining.py    replaces that first host after its loss
+    renewed_tokens.py  lets that replacement renew the lost host's token files
     addresses.py    finds the address at which other hosts reach this one
     settings.py     changes settings while the cluster runs
     rotation.py     replaces the CA and the signing secret while the cluster runs

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from cluster.admin.cluster import Cluster
 from cluster.backup.locations import is_url
 from cluster.backup.restore.refusals import has_several_nodes
 from cluster.backup.same_disk import require_other_disk
@@ -24,6 +25,7 @@ from cluster.deployment.paths import (
 )
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
+from cluster.hosts import renewed_tokens
 from cluster.install import changes, checks, service, units
 from cluster.install.changes import Change
 from cluster.install.users import acting_as_owner_of, service_can_access
@@ -61,6 +63,7 @@ class FirstHost:
         self._program, self._served, self._old, self._once = program, served, old, once
         assert served.directory is not None
         self.cluster = served.directory
+        self._issued: list[Path] = []
         self.earlier_unit = units.serve_unit_text(str(program), old or served)
 
     @property
@@ -167,11 +170,20 @@ class FirstHost:
         yield Change("wait until the node is ready", wait_until_ready)
         if self._once.names:
             yield self._stele("renew", *(f"--name={name}" for name in self._once.names))
+        if self._once.ca_key_file:
+            # Without the old CA, the old host may be a thief's, who could have altered the records.
+            yield Change(
+                f"issue the lost host's tokens into {TOKENS_DIRECTORY}", self._issue_tokens
+            )
         if self._once.take_over:
             yield self._stele("backup", "--unfollow")
         if self._served.backup:
             yield Change("wait until the backup is up to date", wait_until_backed_up)
         yield Change(f"check that the keys are in {self._served.keys}", self._require_moved_keys)
+
+    def _issue_tokens(self) -> None:
+        cluster = Cluster(ClusterDirectory(self.cluster))
+        self._issued = renewed_tokens.issue_missing(cluster, TOKENS_DIRECTORY)
 
     def _require_moved_keys(self) -> None:
         with acting_as_owner_of(self.cluster):
@@ -224,10 +236,16 @@ class FirstHost:
             A timer renews each token in {TOKENS_DIRECTORY}:
 
               stele token new NAME --tenant NAME --file {TOKENS_DIRECTORY}/NAME""")
-        if self._once.ca_key_file:
+        if self._issued:
             text += (
-                "\n\nThe old tokens are valid, but expire unless you copy their files there, or "
-                "issue\nthem again. `stele token list` shows their names."
+                "\n\nThe old tokens stay valid, and the timer renews these files again. Only root "
+                "can\nread them, so give their applications access:\n"
+            )
+            text += "".join(f"\n  {quote_path(file)}" for file in self._issued)
+        elif self._once.ca_key_file:
+            text += (
+                "\n\nThe old tokens stay valid, but the timer renews only those in its directory."
+                "\n`stele token list` shows their names."
             )
         if given := [*map(quote_path, self._given_keys())]:
             text += (

@@ -307,6 +307,11 @@ def report_tokens_and_quotas(node: Node) -> TokensAndQuotasView:
         ],
         {name or DEFAULT_TENANT_ALIAS: quota for name, quota in sorted(registry.quotas.items())},
         dict(sorted(registry.addresses.items())),
+        {
+            file: token
+            for file, token in sorted(registry.token_files.items())
+            if token.issued_at_s > registry.revocation_cutoffs_s.get(token.name, -1)
+        },
     )
 
 

@@ -18,6 +18,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     recovery.py     the messages that recover the deletes of a period
     settings.py     a node's settings, and the findings from comparing them
     credentials.py  the stage of a rotation, and the tokens in use
+    token_files.py  the token files that a host renews
     access_log.py   a line of the access log, and the request for its hashes
     node_keys.py    the keys that wrap a node's key files
     releases.py     a node's version, and whether it is too old

@@ -17,6 +17,7 @@ from kvnode.views.follower import FollowedBackupView
 from kvnode.views.layout import LayoutView
 from kvnode.views.node_keys import NodeKeysView
 from kvnode.views.rates import Traffic
+from kvnode.views.token_files import FiledToken
 from kvnode.views.traces import TraceView
 
 #: The limit on events per response. A new reader needs several requests to get all events.
@@ -578,3 +579,5 @@ class TokensAndQuotasView(msgspec.Struct):
     quotas: dict[str, Quota] = {}
     #: By node id, the addresses of nodes that were added or have moved.
     addresses: dict[str, NodeAddress] = {}
+    #: By name, the files of valid tokens that a host renews. An older node omits the field.
+    files: dict[str, FiledToken] | None = None

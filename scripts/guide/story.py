@@ -2,7 +2,10 @@
 
 import re
 import shlex
+from pathlib import Path
 from typing import Final
+
+import jwt
 
 from cluster.deployment.paths import KEYS_DIRECTORY
 from cluster.install.users import DEFAULT_UID
@@ -195,6 +198,7 @@ def _replace_first_host(setting: Setting, peer: Machine) -> Machine:
     run_without_warnings(host, setting.with_credentials(replace) + confirm)
     setting.check_application("replacement", host.address)
     check_timers(host)
+    _check_token_file(setting, host)
     host.power_off(is_clean=True)
     host.boot()
     wait_until_healthy(host)
@@ -210,3 +214,14 @@ def _restore_after_loss_of_all(setting: Setting) -> None:
     expect("only on 127.0.0.1" in printed, f"the restore needs a name: {printed}")
     run_without_warnings(host, setting.with_credentials(restore))
     setting.check_application("loss of all hosts")
+    _check_token_file(setting, host)
+
+
+def _check_token_file(setting: Setting, host: Machine) -> None:
+    """A new host has the application's token file, with its grant, and no revoked token's."""
+    files = host.run(f"ls {Path(TOKEN_FILE).parent}").split()
+    expect(files == [Path(TOKEN_FILE).name], f"the new host renews the tokens {files}")
+    tokens = host.run(f"cat {TOKEN_FILE}"), (setting.office / "shop.token").read_text()
+    new, old = (jwt.decode(text.strip(), options={"verify_signature": False}) for text in tokens)
+    lifetime_s = old["exp"] - old["iat"]
+    expect(new == old | {"iat": new["iat"], "exp": new["iat"] + lifetime_s}, f"{new} is like {old}")

@@ -8,9 +8,15 @@ from contextlib import closing
 import jwt
 import pytest
 
+from cluster.admin.api import RequestRejected
+from cluster.admin.cluster import Cluster
+from cluster.deployment.host_file import HostFile
 from cluster.directory import ClusterDirectory
+from cluster.hosts import renewed_tokens
 from kvnode.config.secret import read_secret
 from kvnode.security.tokens import Grant, Scope, TokenSigner
+from kvnode.views import routes
+from kvnode.views.token_files import FiledToken, encode_token_file
 from tests.cluster.served import Served
 from tests.support.clusters import typed
 
@@ -111,3 +117,42 @@ def test_a_name_with_two_tenants_gets_warnings(node, tmp_path):
     assert "Pass --tenant" in node.stele("token", "new", "each", exit_code=2)
     findings = json.loads(typed(["doctor", "-o", "json"], node.root)[1])["findings"]
     assert [each["severity"] for each in findings if each["code"] == "token-tenants"] == ["note"]
+
+
+def test_a_replacement_issues_the_files_that_the_lost_host_renewed(node, tmp_path, monkeypatch):
+    """Regression: it renewed no token until somebody had copied its file back."""
+    old, new = tmp_path / "old", tmp_path / "new"
+    old.mkdir()
+
+    def stele(*words):
+        code, output, errors = typed(["token", *map(str, words)], node.root)
+        assert not code, errors
+        return output
+
+    monkeypatch.setattr(HostFile, "tokens_directory", old)
+    stele("new", "till", "--allow=create,delete", "--file", old / "till 1")
+    stele("new", "till", "--allow=read", "--days=7", "--file", old / "till 1")
+    stele("new", "elsewhere", "--file", tmp_path / "elsewhere")
+    stele("new", "fired", "--file", old / "fired")
+    stele("revoke", "fired")
+    (old / "fired").unlink()
+    copied = sign(node, old / "copied", "shop", 1)
+    for expected in ([str(copied)], []):
+        assert json.loads(stele("renew", "--if-due", old, "-o", "json"))["renewed"] == expected
+
+    cluster = Cluster(ClusterDirectory(node.root / "var"))
+    assert renewed_tokens.issue_missing(cluster, new) == [new / "copied", new / "till 1"]
+    for file in old.iterdir():
+        lost, issued = claims_of(file), claims_of(new / file.name)
+        lifetime_s = lost["exp"] - lost["iat"]
+        assert issued == lost | {"iat": issued["iat"], "exp": issued["iat"] + lifetime_s}
+    assert renewed_tokens.issue_missing(cluster, new) == []
+
+
+@pytest.mark.parametrize("name", ["../passwd", "/etc/passwd", ".hidden", ""])
+def test_no_record_names_a_file_outside_the_directory(node, name):
+    entry = encode_token_file(name, FiledToken("shop", "", ["read"], 1, 2**33), 1)
+    with pytest.raises(RequestRejected, match="not a key of token files"):
+        Cluster(ClusterDirectory(node.root / "var")).send_to_any(
+            routes.RESTORE_ACCESS(body=[entry])
+        )

@@ -13,6 +13,7 @@ from kvnode.state.registry_kinds import KINDS
 from kvnode.storage import keys
 from kvnode.views import routes
 from kvnode.views.former_disks import REPLACED, FormerDisk, encode_former_disk
+from kvnode.views.token_files import FiledToken, encode_token_file
 from scripts.stage.cluster import wait_until
 from tests.cluster.hosts import Hosts
 from tests.support.backups import new_keys, record_dropped_recipient
@@ -59,6 +60,7 @@ STATE = {
     REGISTRY + b"i": lambda hosts: [
         token for token in fetch(hosts, routes.TOKENS).issued if token.name == "till"
     ],
+    REGISTRY + b"k": lambda hosts: fetch(hosts, routes.TOKENS).files,
     REGISTRY + b"w": lambda hosts: [
         disk.node for disk in fetch(hosts, routes.FORMER_DISKS).disks if not disk.wiped_at_s
     ],
@@ -149,7 +151,8 @@ def test_cluster_state_survives_the_loss_of_all_disks(tmp_path):
         ):
             hosts.stele(*command.split(), content=b"text" * 1000)
         disk = encode_former_disk(FormerDisk("a2", "a", REPLACED, 7))
-        Cluster(hosts.var).send_to_all(routes.RESTORE_ACCESS(body=[disk]))
+        file = encode_token_file("till", FiledToken("till", "", ["read"], 1, 2**33), 1)
+        Cluster(hosts.var).send_to_all(routes.RESTORE_ACCESS(body=[disk, file]))
         hosts.stele("backup", "./backup")
         record_dropped_recipient(tmp_path / "backup", *new_keys().recipients)
         hosts.stele("backup", "./backup")

@@ -9,6 +9,7 @@ Rules
 2. Nothing there is overwritten. A different file of the same name, as after a restore with a new
    CA, is renamed to NAME.earlier-N.
 3. The link and the original change places in one step, so each path leads to its key at all times.
+   A file system that cannot do that needs two steps, and the next start undoes a lone first one.
 4. Rule 1 is checked again after that step. A command may have changed the original since it was
    copied, or the start that exchanged it may have been interrupted.
 5. An original is overwritten before it is deleted, because its blocks would keep the key.
@@ -51,6 +52,14 @@ def list_unmoved(var: ClusterDirectory) -> list[Path]:
         *map(_destroyed_name, originals),
     )
     return [place for place in places if lexists(place) and not is_symlink(place)]
+
+
+def undo_half_exchanges(var: ClusterDirectory) -> None:
+    """Apply rule 3 before anything takes a key for missing, and creates another. Raises OSError."""
+    for name in KEY_FILE_NAMES:
+        path, original = var.root / name, _original_of(var, name)
+        if lexists(original) and not (is_symlink(original) or lexists(path)):
+            original.rename(path)
 
 
 def require_linked_keys(var: ClusterDirectory) -> None:
@@ -155,7 +164,24 @@ def _write(tree: _Tree, path: Path) -> None:
         sync_directory(path)
 
 
-def _exchange(first: Path, second: Path) -> None:
+def _exchange(path: Path, link: Path) -> None:
+    try:
+        _exchange_atomically(path, link)
+    except OSError as error:
+        # NFS and ZFS before 2.2 lack the flag.
+        if error.errno not in (errno.EINVAL, errno.ENOSYS):
+            raise
+        target = link.readlink()
+        link.unlink()
+        path.rename(link)
+        try:
+            path.symlink_to(target)
+        except OSError:
+            link.rename(path)
+            raise
+
+
+def _exchange_atomically(first: Path, second: Path) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(first))

@@ -97,6 +97,8 @@ def prepare(
     """Create, check or restore the directory, and write its host file. Raises CommandError."""
     # A node that has turned back into this command (``foreground``, rule 6) ignored its children.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    if var.host.keys:
+        key_move.undo_half_exchanges(var)
     key_move.require_linked_keys(var)
     if backup.target is None:
         prepare_node = first_host.prepare if var.site.has_grown else foreground.prepare

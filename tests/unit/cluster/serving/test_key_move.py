@@ -1,9 +1,11 @@
 """No interruption of the move loses a key, or leaves a path without its key."""
 
+import errno
 import os
 import sys
 from contextlib import contextmanager, suppress
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
@@ -75,9 +77,13 @@ def killed_before_change(number):
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("can_exchange", [True, False])
 def test_an_interruption_at_any_step_loses_nothing_and_the_next_start_finishes(
-    tmp_path, monkeypatch
+    tmp_path, monkeypatch, can_exchange
 ):
+    if not can_exchange:
+        unsupported = Mock(side_effect=OSError(errno.EINVAL, "Invalid argument"))
+        monkeypatch.setattr(key_move, "_exchange_atomically", unsupported)
     monkeypatch.setattr(os, "fsync", lambda _: None)
     for step in count():
         var, keys = create_host(tmp_path / str(step))
@@ -85,6 +91,8 @@ def test_an_interruption_at_any_step_loses_nothing_and_the_next_start_finishes(
             with killed_before_change(step):
                 key_move.move_keys(var, keys)
             break
+        if not can_exchange:
+            key_move.undo_half_exchanges(var)
         check_nothing_is_lost(var, keys)
         assert key_move.list_unmoved(var) or not contents(var.root)
         key_move.move_keys(var, keys)

@@ -41,6 +41,7 @@ _SCENARIOS: Final[Mapping[str, Callable[[Setting], None]]] = {
     "late-disk": faults.attach_disk_late,
     "kills": faults.kill_installations,
     "upgrade": upgrade.upgrade_last_release,
+    "upgrade-kills": upgrade.kill_move_of_keys,
     "upgrade-grown": upgrade.upgrade_grown_cluster,
 }
 

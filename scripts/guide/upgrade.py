@@ -5,12 +5,15 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from cluster.deployment.paths import KEYS_DIRECTORY
 from scripts.guide import faults, story
 from scripts.guide.machines import Machine
 from scripts.guide.setting import FIRST, Setting
 from scripts.package import ROOT, run
+from scripts.stage.cluster import wait_until
 from scripts.stage.expect import expect
 from scripts.stage.releases import LAST_RELEASE
+from scripts.stage.report import print_raw
 
 _OLD: Final = "python3 earlier.pyz"
 _NEW: Final = "python3 stele.pyz"
@@ -18,6 +21,25 @@ _NEW: Final = "python3 stele.pyz"
 _LIST_LOST_FILES: Final = """
     grep 'site-packages.*(deleted)' /proc/$(systemctl show --value -p MainPID stele)/maps || true
 """
+_CHECKSUMS: Final = "cd /var/lib/stele; sha256sum cluster.secret *.key cluster.credentials/ca.*"
+#: Kills the service before each change of a file that its move of the keys has not reached yet.
+_KILLER: Final = """
+import os, sys, traceback
+
+def kill(event, arguments):
+    changes = "open", "os.mkdir", "os.rename", "os.symlink", "os.remove", "os.rmdir"
+    if event in changes and "/stele/" in str(arguments[0]) and arguments[1] != "r":
+        if any(frame.f_code.co_name == "move_keys" for frame, _ in traceback.walk_stack(None)):
+            step = f"{event} {arguments[0]}".replace("/", "_")
+            if step not in os.listdir("/var/log/stele"):
+                os.mkfifo(f"/var/log/stele/{step}")
+                os.kill(os.getpid(), 9)
+
+if "serve" in sys.orig_argv and "INVOCATION_ID" in os.environ:
+    sys.addaudithook(kill)
+"""
+_KILLS_MIN: Final = 20
+_KILLS_TIMEOUT_S: Final = 900.0
 
 
 def upgrade_last_release(setting: Setting) -> None:
@@ -69,18 +91,48 @@ def upgrade_grown_cluster(setting: Setting) -> None:
     current, setting.supplies = setting.supplies, earlier
     hosts = [first, *story.grow(setting, first)]
     setting.supplies = current
-    checksums = "cd /var/lib/stele; sha256sum cluster.secret *.key cluster.credentials/ca.*"
-    before = first.run(checksums)
+    before = first.run(_CHECKSUMS)
     (upgrade,) = setting.guide("one-host.md", "Upgrade and repair")
     with setting.load(*(host.address for host in hosts)):
         for host in reversed(hosts):
             shutil.copy(current.installer, host.path("/root/stele.pyz"))
             story.run_without_warnings(host, upgrade)
-    expect(first.run(checksums) == before, "the first host has the same keys")
+    expect(first.run(_CHECKSUMS) == before, "the first host has the same keys")
     story.check_copy_of_data(setting, first)
     story.run_without_warnings(first, "stele renew; stele stop a1; stele start a1; stele logs a1")
     story.check_timers(first)
     setting.check_application("upgrade of three hosts")
+
+
+def kill_move_of_keys(setting: Setting) -> None:
+    """The upgraded service is killed at each step of that move, and systemd restarts it."""
+    host = _install_last_release(setting)
+    before = host.run(_CHECKSUMS)
+    packages = host.run(f"""
+        {_NEW} /opt/stele > /dev/null
+        mkdir -p /etc/systemd/system/stele.service.d
+        printf '[Service]\\nRestartSec=0\\n' > /etc/systemd/system/stele.service.d/quick.conf
+        echo /opt/stele/lib/python3.*/site-packages | xargs realpath | tail -1
+    """).split()[-1]
+    host.path(f"{packages}/killer.py").write_text(_KILLER)
+    host.path(f"{packages}/killer.pth").write_text("import killer\n")
+    printed = " ".join(host.run("stele install", exit_code=1).split())
+    expect("the service has exited" in printed, f"the installation notices the kill: {printed}")
+
+    def serves() -> bool:
+        expect(host.run(_CHECKSUMS) == before, "each path leads to its key at all times")
+        return not host.try_run("exec 3<>/dev/tcp/127.0.0.1/8080").returncode
+
+    wait_until(serves, _KILLS_TIMEOUT_S)
+    kills = int(host.run("find /var/log/stele -type p | wc -l"))
+    expect(kills >= _KILLS_MIN, f"the service was killed {kills} times")
+    print_raw(f"  the keys have moved after {kills} kills")
+    host.run(f"rm {packages}/killer.*; stele install")
+    expect(host.run(_CHECKSUMS) == before, "the host has the same keys")
+    expect("earlier" not in host.run(f"ls -A {KEYS_DIRECTORY}"), "no key was taken for another")
+    setting.check_application("killed move")
+    story.check_copy_of_data(setting, host)
+    story.check_timers(host)
 
 
 def _install_last_release(setting: Setting) -> Machine:

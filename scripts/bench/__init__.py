@@ -10,7 +10,6 @@
     operations.py  each API operation, next to a bare handler (bare.py)
     scaling.py     the cost of writes on three, six and twelve nodes
     routing.py     the cost on twelve nodes, with and without the clients' routing
-    page_views.py  the lookup of a session through the Python clients, psycopg and redis-py
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
     verbs/         calls through each client, beside the clients of PostgreSQL, etcd and MongoDB
     secrets/       a login in Stele, Vault, PostgreSQL and Valkey, also while a server is killed

@@ -14,7 +14,7 @@ import msgspec
 import typer
 import uvloop
 
-from scripts.bench import page_views, scaling
+from scripts.bench import scaling
 from scripts.bench.ageing.history import measure_history
 from scripts.bench.ageing.logins import measure_logins
 from scripts.bench.ageing.soak import measure_soak
@@ -65,7 +65,6 @@ _TABLES: Final = {
     "secrets": secrets.ROWS,
     "scaling": list(scaling.ROWS_BY_NAME),
     "verbs": ["verbs"],
-    "page-view": ["page-view"],
     "node-loss": ["node-loss"],
     "sealing": [*sealing.ROWS_BY_NAME, sealing.START_ROW],
 }
@@ -223,11 +222,6 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
     if "verbs" in names:
         count = rounds or verbs.ROUNDS
         work.append(partial(verbs.measure_verbs, say=_say, versions=versions, rounds=count))
-    if "page-view" in names:
-        count = rounds or page_views.ROUNDS
-        work.append(
-            partial(page_views.measure_page_views, say=_say, versions=versions, rounds=count)
-        )
     if set(_TABLES["sealing"]) & set(names):
         sealed = partial(sealing.measure_requests, names=names, say=_say, access_log=access_log)
         work.append(partial(sealed, plan=plan(_SEALING), node_count=nodes or 3))

@@ -60,7 +60,6 @@ SEPARATE_RUNS = {
 #: The remaining scripts, each with the file that runs it.
 RUN_BY = {
     "bench.bare": "scripts/bench/servers.py",
-    "bench.page_view_worker": "scripts/bench/page_views.py",
     "bench.verbs.worker": "scripts/bench/verbs/workers.py",
     "corebuild": "Makefile",
     "corebuild.conda_install": "scripts/corebuild/conda.py",

@@ -121,7 +121,7 @@ def problem(answer):
     headers = {name.lower(): value for name, value in answer.headers.items()}
     assert (headers["content-type"], headers["cache-control"]) == (MEDIA_TYPE, "no-store")
     raw = msgspec.json.decode(answer.body)
-    optional = {"generation", "same_region", "out_of_service", "cause", "ended_at"}
+    optional = {"generation", "predecessor", "same_region", "out_of_service", "cause", "ended_at"}
     assert set(raw) == set(Problem.__struct_fields__) - optional
     kind = CATALOGUE[raw["code"]]
     known = (raw["type"], raw["title"], raw["status"], raw["retryable"])

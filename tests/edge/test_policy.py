@@ -295,7 +295,13 @@ def test_load_balancer_returns_api_errors_when_all_nodes_are_down(balancer, node
     """Errors are catalogued problems with the right outcome, and the balancer reports not ready."""
     leave(balancer, nodes, *nodes)
     wait_until(lambda: call("GET", balancer.url + READY_PATH).status == 503)
-    outcomes = [problem(send(balancer, *one)).outcome for one in [("POST", {}), *REPEATABLE]]
+
+    def rejections():
+        """Each of Envoy's threads learns of the nodes' health at its own time."""
+        answers = [send(balancer, *one) for one in [("POST", {}), *REPEATABLE]]
+        return all(answer.status == 503 for answer in answers) and answers
+
+    outcomes = [problem(answer).outcome for answer in wait_until(rejections)]
     # For a retryable write, an earlier attempt may have reached a node.
     assert outcomes == ["not_applied", "not_applied", "unknown", "unknown", "unknown"]
 

@@ -187,6 +187,20 @@ def test_sign_out_ends_the_session_on_every_node(screen, secure):
     wait_until(lambda: statuses() == [401, 401])
 
 
+def test_signing_out_stops_the_live_updates(screen, secure):
+    page = open_page(screen, f"{secure.ops_url('a1').replace('http:', 'https:')}/ui", [])
+    token = secure.stele("token", "new", "bob", "--allow", "operate").stdout.strip()
+    # The page's first poll stays in flight, and the page stays although its form is sent.
+    page.route("**/ui/live*", lambda _: None)
+    page.route("**/ui/sign-out", lambda route: route.fulfill(status=204))
+    page.get_by_label("Operator token").fill(token)
+    with page.expect_request("**/ui/live*"):
+        button(page, "Sign in").click()
+    button(page, "Sign out").click(no_wait_after=True)
+    page.wait_for_function("() => signingOut.signal.aborted")
+    assert page.evaluate("() => fetchUpdate()") is None
+
+
 def test_live_updates_keep_the_scroll_position_and_the_selection(screen, single):
     page = console(screen, single)
     page.locator("#recent").get_by_role("link", name=create(single)).focus()

@@ -93,7 +93,7 @@ SIGN_OUT_PATH: Final = "/ui/sign-out"
 #: The deadline for receiving the sign-in form. Anyone can post it, and connections are limited.
 SIGN_IN_TIMEOUT_S = 3.0
 _SIGN_OUT_FORM: Final = (
-    f'<form method="post" action=".{SIGN_OUT_PATH}"><button>Sign out</button></form>'
+    f'<form id="sign-out" method="post" action=".{SIGN_OUT_PATH}"><button>Sign out</button></form>'
 )
 #: Only secure clusters have tenants.
 _TENANT_INPUT_HTML: Final = (

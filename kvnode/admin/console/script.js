@@ -11,6 +11,9 @@ const feed = element("feed");
 const pendingSections = new Map();
 let lastUpdateMs = Date.now();
 let knownSections = "";
+// A poll would find the session ended, and its redirect would cancel the response to the form.
+const signingOut = new AbortController();
+element("sign-out")?.addEventListener("submit", () => signingOut.abort());
 
 function showFeedStatus(text, isLost) {
   feed.textContent = text;
@@ -36,7 +39,7 @@ function replacePendingSections() {
 
 async function fetchUpdate() {
   try {
-    const signal = AbortSignal.timeout(POLL_TIMEOUT_MS);
+    const signal = AbortSignal.any([AbortSignal.timeout(POLL_TIMEOUT_MS), signingOut.signal]);
     const response = await fetch(`ui/live?known=${knownSections}`, { signal });
     // The session has ended, so /ui redirects to the sign-in page.
     if (response.status === 401) location.assign("ui");
@@ -48,6 +51,7 @@ async function fetchUpdate() {
 
 async function poll() {
   const update = await fetchUpdate();
+  if (signingOut.signal.aborted) return;
   setTimeout(poll, POLL_INTERVAL_MS);
   if (update) {
     knownSections = update.known;

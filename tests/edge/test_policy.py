@@ -295,13 +295,15 @@ def test_load_balancer_returns_api_errors_when_all_nodes_are_down(balancer, node
     """Errors are catalogued problems with the right outcome, and the balancer reports not ready."""
     leave(balancer, nodes, *nodes)
     wait_until(lambda: call("GET", balancer.url + READY_PATH).status == 503)
+    answers = []
 
-    def rejections():
+    def are_all_rejected():
         """Each of Envoy's threads learns of the nodes' health at its own time."""
-        answers = [send(balancer, *one) for one in [("POST", {}), *REPEATABLE]]
-        return all(answer.status == 503 for answer in answers) and answers
+        answers[:] = [send(balancer, *one) for one in [("POST", {}), *REPEATABLE]]
+        return all(answer.status == 503 for answer in answers)
 
-    outcomes = [problem(answer).outcome for answer in wait_until(rejections)]
+    wait_until(are_all_rejected)
+    outcomes = [problem(answer).outcome for answer in answers]
     # For a retryable write, an earlier attempt may have reached a node.
     assert outcomes == ["not_applied", "not_applied", "unknown", "unknown", "unknown"]
 

@@ -96,6 +96,9 @@ class Setting:
         host = Machine(self._net, self.supplies.image, self._root / name, address, shares)
         self._stack.callback(host.power_off)
         host.boot()
+        # Scenarios start the check themselves. At 04:00 it would fail while their node is down.
+        (drop_ins := host.path("/etc/systemd/system/stele-check.timer.d")).mkdir(exist_ok=True)
+        (drop_ins / "never.conf").write_text("[Timer]\nOnCalendar=\nOnCalendar=2099-01-01\n")
         shutil.copy(self.supplies.installer, host.path("/root/stele.pyz"))
         if self._s3_ca:
             shutil.copy(self._s3_ca, host.path(S3_CA_FILE))

@@ -325,8 +325,9 @@ def lost_disk(site):
 def _follow_repair(site, code):
     """Without a service, a command that repairs the node of ``stele serve`` cannot start it."""
     printed = site.follow_advice(code, exit_code=None)
-    if "start it with" in printed:
-        site.follow(commands_in(printed.partition("start it with")[2])[0])
+    # If the node has already exited, the advice is a sentence of an error.
+    if found := re.search("[Ss]tart it with", printed):
+        site.follow(commands_in(printed[found.end() :])[0])
     return printed
 
 

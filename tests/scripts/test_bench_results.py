@@ -65,7 +65,7 @@ def test_manual_has_a_marker_for_every_table_that_it_relies_on():
     """Otherwise a benchmark could run for minutes and have nowhere to write its table."""
     text = "".join(page.read_text() for page in PAGES)
     names = "default", "routing", "writes", "node-loss", "peers", "secrets", "latency", "processes"
-    for name in names:
+    for name in (*names, "verbs", "verbs-ways"):
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))
     assert lines_of("processes")[0]["nodes"] == 3
 
@@ -74,7 +74,7 @@ def test_readme_shows_the_measured_costs_and_latencies():
     """After a new measurement, copy these rows into the README."""
     measured = re.sub(" +", " ", "".join(page.read_text() for page in PAGES))
     rows = re.findall(r"(?m)^\| .+? \|(?: \d[^|]*\|){2,4}$", README.read_text())
-    assert len(rows) == 4
+    assert len(rows) == 6
     assert [row for row in rows if row not in measured] == []
 
 

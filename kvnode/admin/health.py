@@ -17,7 +17,7 @@ from kvnode.errors import Damage
 from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import ConnectionRejection
-from kvnode.state.cluster_state import ReturnStage
+from kvnode.state.region_states import ReturnStage
 from kvnode.storage.places import is_old_database
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ACCESS_LOG_KEY

@@ -25,7 +25,7 @@ Rules for regions that fall behind
 6. A region's *watermark* is the time up to which that region has received all of this node's
    writes. It is the time of the oldest write that is unacknowledged or awaits a repair. If there is
    none, it is the current time.
-7. No entries are kept for a region that is declared gone (``kvnode.state.cluster_state``). When
+7. No entries are kept for a region that is declared gone (``kvnode.state.region_states``). When
    the region returns, all partitions are repaired, because it has missed writes and may have lost
    data.
 """

@@ -11,7 +11,8 @@ import msgspec
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.clocks.steady import SavedClockState
-from kvnode.state.cluster_state import ClusterFormat, Incarnations, RegionStates
+from kvnode.state.cluster_state import ClusterFormat, Incarnations
+from kvnode.state.region_states import RegionStates
 from kvnode.storage.keys import CLOCK_CHECKPOINT_KEY, CLOCK_JUMPED_KEY, layout_key
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.storage.sealing.engine import SealingEngine

@@ -19,7 +19,7 @@ from kvnode.model.codec import decode
 from kvnode.model.record import Record, merge, presumes_purge_of, supersedes
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
-from kvnode.state.cluster_state import (
+from kvnode.state.region_states import (
     first_return_counter,
     is_region_declared_gone,
     is_return_counter,

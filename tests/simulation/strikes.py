@@ -16,7 +16,7 @@ import contextlib
 from functools import partial
 
 from kvnode.errors import AdminRequestRefused
-from kvnode.state.cluster_state import is_region_declared_gone
+from kvnode.state.region_states import is_region_declared_gone
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key, region_state_key
 from tests.simulation.clients import PATIENCE_S, TIMEOUT_S
 from tests.simulation.convergence import fenced, lost_keys

@@ -17,7 +17,7 @@ from kvnode.errors import (
     WriteTimeout,
 )
 from kvnode.model.endings import Cause
-from kvnode.state.cluster_state import ReturnStage
+from kvnode.state.region_states import ReturnStage
 from kvnode.topology.settings import RegionSettings
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of

@@ -1,7 +1,7 @@
 """``Readmission`` takes a region that was declared back through the stages of its return.
 
 A region that is being rebuilt cannot vote, so the others do not wait for it, as Raft does not wait
-for a learner. Its nodes announce each further stage (``kvnode.state.cluster_state``, rule 8).
+for a learner. Its nodes announce each further stage (``kvnode.state.region_states``, rule 3).
 
     stage        the other regions        the region itself
     -----------  -----------------------  -----------------
@@ -34,7 +34,7 @@ from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.probation import IN_FLIGHT_READ_ONCE_WAIT_S
 from kvnode.services.service import RunOutcome
-from kvnode.state.cluster_state import ReturnStage
+from kvnode.state.region_states import ReturnStage
 from kvnode.topology.ids import NodeId, PartitionId
 
 

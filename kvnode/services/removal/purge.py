@@ -70,7 +70,7 @@ from kvnode.rpc.schema import Empty
 from kvnode.runtime.work import run_concurrently
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
-from kvnode.state.cluster_state import RegionStates
+from kvnode.state.region_states import RegionStates
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.rings import LayoutVersion, Rings

@@ -9,7 +9,7 @@ from kvnode.coordinator.take import _TakeAttempt
 from kvnode.services.regions import gone_region_tracker
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.readmission import Readmission
-from kvnode.state.cluster_state import RegionStates, ReturnStage
+from kvnode.state.region_states import RegionStates, ReturnStage
 from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
 
 tests = collect_tests("tests/simulation/test_homes.py")

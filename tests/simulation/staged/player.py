@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.operations.keys import redis_quorums
 from kvnode.errors import AdminRequestRefused, StoreError
-from kvnode.state.cluster_state import is_region_declared_gone
+from kvnode.state.region_states import is_region_declared_gone
 from kvnode.storage.keys import region_state_key
 from kvnode.topology.settings import (
     AntiEntropySettings,

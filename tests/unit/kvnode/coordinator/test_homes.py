@@ -10,7 +10,7 @@ from kvnode.coordinator.voters import RegionVoters
 from kvnode.errors import HomeUnavailable, RejectedByRegion, Unavailable
 from kvnode.model.attributes import Home, StoredAttributes, encode_attributes
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
-from kvnode.state.cluster_state import is_region_declared_gone
+from kvnode.state.region_states import is_region_declared_gone
 from kvnode.topology.ids import id_from_idempotency_key, parse_document_id, secret_id
 
 

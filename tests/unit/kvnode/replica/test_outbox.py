@@ -7,7 +7,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from kvnode.replica import outbox as module
 from kvnode.replica.outbox import ENTRY_ROW, Outbox
-from kvnode.state.cluster_state import RegionStates
+from kvnode.state.region_states import RegionStates
 from kvnode.storage.keys import OUTBOX_PREFIX
 from kvnode.topology.ids import partition_of
 from tests.support.handcranked import HandCrankedLoop, Wall

@@ -10,7 +10,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import REGION_STATE_COUNTER_MAX
 from kvnode.rpc.response_types import DONE
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
-from kvnode.state.cluster_state import RegionStates
+from kvnode.state.region_states import RegionStates
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop

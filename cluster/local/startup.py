@@ -38,9 +38,9 @@ from kvnode.views.formatting import format_list
 from kvnode.views.nodes import (
     AWAITING_FOLLOWER_REASON,
     BEHIND_BACKUP_REASON,
-    DECLARED_GONE_REASON,
     Readiness,
 )
+from kvnode.views.regions import DECLARED_GONE_REASON
 
 if TYPE_CHECKING:
     from rich.console import Console

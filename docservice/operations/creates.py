@@ -90,7 +90,7 @@ class Creates:
         self._partitions = settings.replication.partitions
         self._content_bytes_max = settings.documents.content_bytes_max
         #: May be empty in the in-memory server for tests, which then accepts any home.
-        self._regions = settings.region_names
+        self._regions = settings.current_regions
         self._build_records = select_record_builder()
         self._loss_check = LossCheck(store, settings, sessions, clock)
         self._create_unless_late = partial(create_unless_late, self._create_batch, clock.now_ms)
@@ -190,7 +190,9 @@ class Creates:
 
     def _check_home(self, new: NewDocument) -> UnknownHome | None:
         home, regions = new.attributes.home, self._regions
-        return UnknownHome(home, regions) if home and regions and home not in regions else None
+        if not (home and regions.names) or home in regions.names or home in regions.retired_names:
+            return None
+        return UnknownHome(home, regions.names)
 
     def _precheck_create(
         self, new: PreparedDocument, options: WriteOptions, session: Session

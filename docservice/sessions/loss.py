@@ -36,7 +36,7 @@ class LossCheck:
     ) -> None:
         self._store, self._sessions, self._now_s = store, sessions, clock.monotonic_s
         copies = settings.replication.copies
-        self._replica_count = copies * len(settings.region_names)
+        self._replica_count = settings.current_regions.replica_count
         self._everywhere = ReadOptions(
             copies, sloppy=False, quorum_in_each_region=True, level="all"
         )

@@ -37,6 +37,7 @@ from kvnode.views.nodes import (
     RegionsView,
 )
 from kvnode.views.recovery import CandidatesRequest, RecoveriesRequest
+from kvnode.views.regions import NewRegion
 from kvnode.views.routes import AdminRoute
 from kvnode.views.settings import SettingsChange
 
@@ -143,6 +144,9 @@ def admin_routes(node: Node) -> Sequence[Route]:
         Route(routes.REVERT_LAYOUT, changes.discard_staged_change),
         Route(routes.REGION_GONE, partial(declare_region_gone_or_back, node, gone=True)),
         Route(routes.REGION_BACK, partial(declare_region_gone_or_back, node, gone=False)),
+        Route(routes.ADD_REGION, partial(add_region, node), NewRegion),
+        Route(routes.RETIRE_REGION, partial(retire_region, node)),
+        Route(routes.FORGET_REGION, partial(forget_region, node)),
         *access_routes(node),
     ]
 
@@ -205,6 +209,27 @@ async def declare_region_gone_or_back(node: Node, region: str, *, gone: bool) ->
     region is unknown. It is also raised if a node is asked to declare its own region lost, or to
     declare another region lost while its own region is declared lost.
     """
-    node.gone_region_tracker.declare_region_state(region, gone=gone)
+    states = node.state.region_states
+    if not gone and region in states.retiring_regions and not states.is_declared_gone(region):
+        node.background.retirement.cancel(region)
+    else:
+        node.gone_region_tracker.declare_region_state(region, gone=gone)
+    await node.replica.disk.wait_until_durable()
+    return reports.report_regions(node)
+
+
+async def add_region(node: Node, new: NewRegion) -> RegionsView:
+    await node.background.region_addition.add(new)
+    return reports.report_regions(node)
+
+
+async def retire_region(node: Node, region: str) -> RegionsView:
+    await node.background.retirement.begin(region)
+    return reports.report_regions(node)
+
+
+async def forget_region(node: Node, region: str) -> RegionsView:
+    _refuse_if_disk_is_full(node)
+    node.background.retirement.forget(region)
     await node.replica.disk.wait_until_durable()
     return reports.report_regions(node)

@@ -17,7 +17,6 @@ from kvnode.errors import Damage
 from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import ConnectionRejection
-from kvnode.state.region_states import ReturnStage
 from kvnode.storage.places import is_old_database
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ACCESS_LOG_KEY
@@ -28,7 +27,6 @@ from kvnode.views.findings import Finding, Severity, describe_finding, make_find
 from kvnode.views.formatting import format_count, format_tenant
 from kvnode.views.key_usage import key_list_findings, wrapping_findings
 from kvnode.views.nodes import (
-    DECLARED_GONE_REASON,
     DOWNTIME_REPORT_THRESHOLD_S,
     RESTORING_REASON,
     DrainState,
@@ -130,7 +128,7 @@ def run_readiness_checks(node: Node) -> list[HealthCheckResult]:
     )
     unready = {
         "draining": _UNREADY_REASON_BY_DRAIN_STATE[node.background.drain.state],
-        "region": _own_region_problem(node),
+        "region": node.state.region_states.describe_own_problem(),
         MEMBERSHIP_CHECK_NAME: membership_problem(node),
         "backup": node.client_gate.closed_reason(),
         "time": node.state.clock_guard.wrong_clock_message,
@@ -142,6 +140,9 @@ def run_readiness_checks(node: Node) -> list[HealthCheckResult]:
         "fences": f"rebuilding {format_count(fenced, 'partition')}" if fenced else "",
         CATCH_UP_CHECK_NAME: node.background.region_catch_up.describe_return(),
     }
+    if unready["region"] == unready[MEMBERSHIP_CHECK_NAME] != "":
+        # Nothing else matters for a node whose region is not in the cluster.
+        unready = dict.fromkeys(unready, "") | {MEMBERSHIP_CHECK_NAME: unready["region"]}
     if node.is_restoring:
         # The restore ends a closure, and lifts the fences of a database that has replaced a
         # corrupt one.
@@ -176,17 +177,6 @@ def _write_problem(node: Node) -> str:
         max(disk.average_commit_duration_s(), disk.running_commit_s()) >= _STALLED_DISK_WRITE_S
     )
     return "has a stalled disk, so load balancers prefer other nodes" if is_slow else ""
-
-
-def _own_region_problem(node: Node) -> str:
-    states = node.state.region_states
-    if states.is_own_region_gone:
-        return f"{DECLARED_GONE_REASON} {node.region} gone"
-    if not states.is_own_region_returning:
-        return ""
-    is_rebuilt = states.return_stage_of(node.region) is not ReturnStage.REBUILDING
-    activity = "catching up after its rebuild" if is_rebuilt else "being rebuilt"
-    return f"region {node.region} is {activity}"
 
 
 def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> HealthCheckResult:
@@ -330,6 +320,9 @@ def can_store_writes(checks: list[HealthCheckResult]) -> bool:
 
 def membership_problem(node: Node) -> str:
     """Return why a node is not an active member of its region, or "" if it is."""
+    states = node.state.region_states
+    if states.is_outside or states.has_left(node.region):
+        return states.describe_own_problem()
     if node.layouts.may_coordinate_writes:
         return ""
     if node.own_settings.node_id in node.layouts.own_region_layout.leaving:
@@ -363,7 +356,7 @@ def failed_handshakes(node: Node) -> dict[str, ConnectionRejection]:
     now belong to other machines.
     """
     refused = node.transport.handshake_failures
-    if not (refused and node.layouts.is_member):
+    if not (refused and node.layouts.is_member) or node.state.region_states.has_left(node.region):
         return {}
     expected = {*node.rings.nodes, *(added.id for added in node.layout_changes.staged_changes.add)}
     for region in node.state.region_states.gone_regions:

@@ -20,7 +20,7 @@ from kvnode.config.overrides import (
     with_values,
 )
 from kvnode.errors import ConfigError
-from kvnode.topology.settings import COPIES_KEY, ClusterSettings
+from kvnode.topology.settings import COPIES_KEY, ClusterSettings, CurrentRegions
 from kvnode.views.settings import SettingSource, SettingsView, SettingView
 
 
@@ -39,7 +39,7 @@ class RunningSettings:
         self.failures: dict[str, str] = {}
         self.keys_awaiting_restart: list[str] = []
         self._from_file, self._pinned_keys = from_file, pinned_keys
-        #: The file's settings, with the current replication factor.
+        #: The file's settings, with the current replication factor and regions.
         self._base = from_file
         self._after_restart = from_file
         self._overrides: dict[str, object] = {}
@@ -72,6 +72,12 @@ class RunningSettings:
         """Replace the file's replication factor with the layout's."""
         if copies != self._base.replication.copies:
             self._base = self._base.with_copies(copies)
+            self._recompute()
+
+    def set_regions(self, regions: CurrentRegions) -> None:
+        """Replace the file's regions with the cluster's."""
+        if regions != self._base.current_regions:
+            self._base = self._base.with_regions(regions)
             self._recompute()
 
     def is_overridden(self, key: str) -> bool:

@@ -54,7 +54,8 @@ def find_settings_problems(settings: ClusterSettings) -> Iterator[str]:
     copies = settings.replication.copies
     for region in settings.region_names:
         nodes = settings.region_nodes(region)
-        count = sum(not node.joins for node in nodes)
+        # An added region has no founders.
+        count = sum(not node.joins for node in nodes) or len(nodes)
         qualifier = " without joins = true" if count < len(nodes) else ""
         if copies > count:
             yield (

@@ -8,6 +8,7 @@
     its disk is low          x
     its disk is full         (3)           x       x                             x
     its region is returning  x       x     x       x     x                       x
+    its region is closed (4) x       x     x       x     x              x        x
     its backup may be ahead  x       x     x       x     x              x
     its region is gone                                   x                              x
     it joins or leaves                                                                  x
@@ -19,11 +20,13 @@ create, delete and take, and also stores other regions' records.
 
 (1) Only if the result depends on the time (``kvnode.coordinator.clock_checks``). (2) Rejected just
 before the clock is used; every request that may have waited repeats that check. (3) A full disk
-counts as low from the next disk check on.
+counts as low from the next disk check on. (4) It is retiring, or has not been added yet. Such a
+node also starts no search for an operator's erasure.
 
 Native reads bypass this table. They need the replica's right to answer alone, which a wrong clock,
-a returning region and a backup that may be ahead all withdraw. An erasure needs a majority, which
-only its own search can show (``kvnode.services.removal.erasure_coordinator``, rule 12).
+a returning or closed region and a backup that may be ahead all withdraw. An erasure needs a
+majority, which only its own search can show (``kvnode.services.removal.erasure_coordinator``, rule
+12).
 """
 
 from collections.abc import Callable
@@ -77,8 +80,14 @@ class Admission:
             return None
         return Unavailable(
             f"region {self._regions.own_region} serves no clients until it has been rebuilt "
-            "and has caught up: use another region, or wait until `stele region back` has finished"
+            "and has caught up: use another region, or wait until `stele status` shows it as ready"
         ).blaming_this_node()
+
+    def closed_region(self) -> StoreError | None:
+        if not self._regions.is_own_region_closed:
+            return None
+        problem = self._regions.describe_own_problem()
+        return Unavailable(f"{problem}: use another region").blaming_this_node()
 
     def backup_ahead(self) -> StoreError | None:
         if not (reason := self._context.replica.states.closed_reason()):
@@ -88,9 +97,9 @@ class Admission:
         ).blaming_this_node()
 
     def gone_region(self) -> StoreError | None:
-        # Every write gets here, and most clusters have never declared a region gone.
-        is_gone = self._regions.state_counters and self._regions.is_own_region_gone
-        return self.gone_region_error() if is_gone else None
+        if not self._regions.is_own_region_gone:
+            return None
+        return self.closed_region() or self.gone_region_error()
 
     def joining_or_leaving(self) -> StoreError | None:
         if self.may_coordinate:
@@ -123,30 +132,46 @@ class Admission:
 RequestKind = tuple[Callable[[Admission], StoreError | None], ...]
 
 CREATE: Final[RequestKind] = (
+    Admission.closed_region,
     Admission.backup_ahead,
     Admission.returning_region,
     Admission.wrong_clock,
     Admission.low_disk,
 )
-READ: Final[RequestKind] = (Admission.backup_ahead, Admission.returning_region)
+READ: Final[RequestKind] = (
+    Admission.closed_region,
+    Admission.backup_ahead,
+    Admission.returning_region,
+)
 DELETE: Final[RequestKind] = (
+    Admission.closed_region,
     Admission.backup_ahead,
     Admission.full_disk,
     Admission.returning_region,
 )
 TAKE: Final[RequestKind] = (
+    Admission.closed_region,
     Admission.backup_ahead,
     Admission.wrong_clock,
     Admission.full_disk,
     Admission.returning_region,
 )
 SECRET_STATUS: Final[RequestKind] = (
+    Admission.closed_region,
     Admission.backup_ahead,
     Admission.gone_region,
     Admission.returning_region,
 )
-SUBJECT: Final[RequestKind] = (Admission.backup_ahead,)
-ERASE: Final[RequestKind] = (Admission.full_disk, Admission.returning_region)
+SUBJECT: Final[RequestKind] = (
+    Admission.closed_region,
+    Admission.backup_ahead,
+)
+ERASE: Final[RequestKind] = (
+    Admission.closed_region,
+    Admission.full_disk,
+    Admission.returning_region,
+)
+SEARCH: Final[RequestKind] = (Admission.closed_region,)
 WRITE: Final[RequestKind] = (
     Admission.gone_region,
     Admission.joining_or_leaving,

@@ -81,6 +81,7 @@ class PeerRecordCheck:
             len(targets) == index
             or targets[index].node == context.node
             or context.replica.states.regions_ahead
+            or context.replica.states.is_region_closed
         ):
             context.loop.call_soon(done, options)
             return

@@ -2,7 +2,7 @@
 
 The coordinator may be in any region. Each round sends REPORT_SECRET to all replicas of the home,
 and needs the majority that a take needs. A replica reports only if it could vote for a take. Most
-queries need one round, and store nothing.
+queries need one round, and store nothing. Every region stands in for a home that retires.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from typing import Final
 
 from kvnode.coordinator.clock_checks import wrong_clock_error
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.coordinator.homes import deciding_region, unavailable_error_class
+from kvnode.coordinator.homes import regions_with_status_of, unavailable_error_class
 from kvnode.coordinator.voters import electorate_in
 from kvnode.coordinator.waiter import Waiter
 from kvnode.errors import StoreError, Unavailable
@@ -42,11 +42,11 @@ async def find_secret_status(
     now_s, lifecycle = context.clock.monotonic_s, context.replica.lifecycle
     deadline_s = min(deadline_s, now_s() + TAKE_TIMEOUT_MAX_S)
     tombstone, backoff = None, _Backoff(now_s, deadline_s)
-    while deciding_region(home, context) is not None:
-        round_ = _Round(context, document_id, home.region, deadline_s)
+    while regions := regions_with_status_of(home, context):
+        round_ = _Round(context, document_id, regions, deadline_s)
         reports = await round_.run(tombstone)
-        if deciding_region(home, context) is None:
-            break
+        if regions != regions_with_status_of(home, context):
+            continue
         if not round_.has_majority():
             # The replicas may have a later layout, which this node learns within moments.
             if not (round_.has_declining_majority() and await backoff.wait()):
@@ -92,11 +92,11 @@ class _Round:
     """One request to each replica of a secret's home."""
 
     def __init__(
-        self, context: CoordinatorContext, document_id: bytes, region: str, deadline_s: float
+        self, context: CoordinatorContext, document_id: bytes, regions: list[str], deadline_s: float
     ) -> None:
-        self._context, self._document_id, self._region = context, document_id, region
+        self._context, self._document_id, self._regions = context, document_id, regions
         self._deadline_s = deadline_s
-        self.electorate = electorate_in(context, document_id, [region])
+        self.electorate = electorate_in(context, document_id, regions)
         self._reports: dict[NodeId, SecretReport] = {}
         self._pending: set[NodeId] = set()
         self._responded: set[NodeId] = set()
@@ -120,10 +120,12 @@ class _Round:
         return self.electorate.is_majority(self._responded)
 
     def shortfall_error(self) -> Unavailable:
+        home, *others = self._regions
+        where = "every region" if others else f"its home, region {home}"
         return self.electorate.build_error(
-            unavailable_error_class(self._region, self._context),
+            unavailable_error_class(home, self._context),
             self._reports,
-            f"the status of a secret needs a majority in its home, region {self._region}",
+            f"the status of a secret needs a majority in {where}",
         )
 
     def _request_report(self, node: NodeId, request: ReportSecret) -> None:

@@ -1,4 +1,4 @@
-"""``SubjectLookup`` collects a page of a subject's candidates from the nodes of all active regions.
+"""``SubjectLookup`` collects a page of a subject's candidates from the nodes of all voting regions.
 
 ``kvnode.model.subject_lookup`` describes the results.
 
@@ -54,7 +54,7 @@ class SubjectLookup:
         """Return one page of candidates."""
         self._admission.require(SUBJECT)
         rings, states = self._context.rings, self._context.node_state.region_states
-        regions = [states.own_region, *states.other_active_regions]
+        regions = [states.own_region, *states.other_voting_regions]
         members = [node for region in regions for node in rings.nodes_of(region)]
         epochs = [rings.by_region[region].epoch for region in regions]
         nodes, may_be_hinted = members, False

@@ -27,7 +27,7 @@ Rules for regions that fall behind
    none, it is the current time.
 7. No entries are kept for a region that is declared gone (``kvnode.state.region_states``). When
    the region returns, all partitions are repaired, because it has missed writes and may have lost
-   data.
+   data. The same holds for a region that is added.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -333,12 +333,14 @@ class Outbox:
             self.completed_repair_count += 1
 
     def remove_region(self, region: str) -> None:
-        """Stop keeping entries for a region that has been declared gone (module rule 7)."""
+        """Stop keeping entries for a region that is declared gone, or has left (rule 7)."""
         self.regions = tuple(name for name in self.regions if name != region)
         self.delete_acknowledged_entries()
 
     def resume_region(self, region: str) -> None:
-        """Resume shipping to a region that has returned, and schedule a full repair with it."""
+        """Ship to a region that is new or has returned, and schedule a full repair with it."""
+        self.cursors.setdefault(region, RegionCursor())
+        self._pending_repairs.setdefault(region, {})
         self.regions = tuple(
             name for name in self.cursors if name == region or name in self.regions
         )

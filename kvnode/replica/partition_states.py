@@ -11,6 +11,7 @@ several states has the restrictions of them all.
     region behind  missed a region's writes    yes      yes      no             yes
     wrong clock    misjudged an expiry         yes      yes      no             yes
     closed         lost backed-up deletes      yes      yes      no             yes
+    region closed  stopped receiving deletes   yes      yes      no             yes
     not read from  missed writes in a move     yes      yes      no             yes
     on probation   lost acknowledged writes    yes      yes (1)  no             no
     without lease  an outdated disk            yes      no       no             no
@@ -27,6 +28,7 @@ owner that has compared the partition with this node.
     region behind  when its region returns          ``kvnode.services.regions.catchup``
     wrong clock    once its peers outvote it        ``kvnode.clocks.guard``
     closed         on the follower's verdict        ``kvnode.services.backup.gate``
+    region closed  when its region retires          ``kvnode.services.regions.retirement``
     not read from  during a layout change           ``kvnode.topology.layout``
     on probation   with a fence, or a lost record   ``kvnode.services.repair.probation``
     without lease  at a start, or when it expires   ``kvnode.services.membership.lease_manager``
@@ -107,6 +109,8 @@ class PartitionStates:
         self.is_read_target = owns
         #: Returns why this node serves no clients because of its backup, or "". The node sets this.
         self.closed_reason: Callable[[], str] = str
+        #: ``RegionStates.is_own_region_closed``. The node sets this.
+        self.is_region_closed = False
         #: For each partition, whether it is out of service until it is rebuilt.
         self.fenced = [False] * partitions
         #: Wakes the service that rebuilds fenced partitions.
@@ -176,6 +180,7 @@ class PartitionStates:
             or self.fenced[partition]
             or not self.is_read_target(partition)
             or self._clock_guard.is_wrong
+            or self.is_region_closed
             or self.closed_reason()
         ):
             return False

@@ -25,7 +25,7 @@ class Watermarks:
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self.regions = rings.other_regions(node)
-        self._rings = rings
+        self._rings, self._node = rings, node
         self._node_watermarks_ms = {
             region: dict.fromkeys(rings.nodes_of(region), 0) for region in self.regions
         }
@@ -34,14 +34,17 @@ class Watermarks:
         self._region_watermarks: dict[str, RegionWatermark] = {}
 
     def refresh_tracked_nodes(self) -> None:
-        """Update the tracked nodes after the members of another region have changed.
+        """Update the tracked nodes after the regions or their members have changed.
 
         A new member's watermark (the time up to which its writes have arrived) starts at that of
         its region, because it has coordinated no earlier writes (see rule 5 in
         ``kvnode.services.layout.phases``). Departed members are dropped, because all their writes
         have arrived.
         """
-        for region, reported_ms in self._node_watermarks_ms.items():
+        self.regions = self._rings.other_regions(self._node)
+        for region in self.regions:
+            unreported = dict.fromkeys(self._rings.nodes_of(region), 0)
+            reported_ms = self._node_watermarks_ms.setdefault(region, unreported)
             since_ms = self.region_watermark_ms(region)
             nodes = self._rings.nodes_of(region)
             self._node_watermarks_ms[region] = {

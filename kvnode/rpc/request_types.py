@@ -22,6 +22,7 @@ INCARNATION_ID_BYTES: Final = 8
 TREE_NODES_PER_REQUEST_MAX: Final = 4096
 REGION_STATE_COUNTER_MAX: Final = (1 << 32) - 1
 _REGION_NAME_LENGTH_MAX: Final = 32
+_COUNTER_KINDS: Final = "return|member|retirement|left"
 
 _Unsigned = Annotated[int, Meta(ge=0)]
 #: An epoch, a ballot or a rank, which is stored in 63 bits.
@@ -35,7 +36,7 @@ IncarnationField = tuple[
     Annotated[bytes, Meta(min_length=INCARNATION_ID_BYTES, max_length=INCARNATION_ID_BYTES)],
 ]
 _RegionState = tuple[
-    Annotated[str, Meta(pattern=rf"^[^/]{{1,{_REGION_NAME_LENGTH_MAX}}}(/return)?\Z")],
+    Annotated[str, Meta(pattern=rf"^[^/]{{1,{_REGION_NAME_LENGTH_MAX}}}(/({_COUNTER_KINDS}))?\Z")],
     Annotated[int, Meta(gt=0, le=REGION_STATE_COUNTER_MAX)],
 ]
 #: Ids that alternate with records or headers (``kvnode.rpc.batches.parse_record_pairs``).

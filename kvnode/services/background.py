@@ -25,10 +25,14 @@ from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.membership.former_disks import FormerDisks
 from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.neighbours import NeighbourMonitor
+from kvnode.services.membership.upgrade import RollingUpgrade
+from kvnode.services.regions.addition import RegionAddition
 from kvnode.services.regions.catchup import RegionCatchUp
+from kvnode.services.regions.departure import RegionDeparture
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.readmission import Readmission
 from kvnode.services.regions.repair import RegionRepair
+from kvnode.services.regions.retirement import RegionRetirement
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.compaction import Compaction
@@ -78,6 +82,7 @@ class BackgroundServices(ServiceBase):
         gone_region_tracker: GoneRegionTracker,
         layouts: LayoutPhaseService,
         former_disks: FormerDisks,
+        upgrade: RollingUpgrade,
         unreachable_peers: Callable[[], Sequence[NodeId]],
         has_quorum: Callable[[], bool],
     ) -> None:
@@ -120,10 +125,8 @@ class BackgroundServices(ServiceBase):
         self.probation_review = ProbationReview(context, self.ledger)
         self.catch_up = CatchUp(context, self.ledger, unreachable_peers)
         # Cross-region replication.
-        self.shipping_by_region = {
-            region: CrossRegionShipper(context, region)
-            for region in self._rings.other_regions(self._node)
-        }
+        self.shipping_by_region: dict[str, CrossRegionShipper] = {}
+        self._update_shippers()
         self.region_repair = RegionRepair(context, self.ledger)
         self.region_catch_up = RegionCatchUp(context, watermarks, self.ledger, has_quorum)
         self.readmission = Readmission(context, self.ledger, gone_region_tracker)
@@ -138,6 +141,28 @@ class BackgroundServices(ServiceBase):
         self.backup_reader = BackupReader(context)
         self.restorer = Restorer(context)
         self.drain = NodeDrain(context)
+        self.region_addition = RegionAddition(context, gone_region_tracker, upgrade)
+        self.retirement = RegionRetirement(
+            context,
+            gone_region_tracker,
+            upgrade,
+            lambda: layouts.request_duration_max_s,
+            self.local_erasure.sync.has_offered_all_to,
+        )
+        self._region_departure = RegionDeparture(
+            context,
+            fence_all=ledger.fence_all,
+            wait_until_erased=self.local_erasure.rewriter.wait_until_erased,
+            report=former_disks.record_own_retirement,
+        )
+        #: The names of the services for regions that have been handed out to run.
+        self._running_region_services: set[str] = set()
+
+    def _update_shippers(self) -> None:
+        self.shipping_by_region = {
+            region: self.shipping_by_region.get(region) or CrossRegionShipper(self._context, region)
+            for region in self._rings.other_regions(self._node)
+        }
 
     @property
     def erasure_overdue_s(self) -> float:
@@ -188,6 +213,30 @@ class BackgroundServices(ServiceBase):
         """Update the services whose state depends on which nodes own which partitions."""
         for service in (self.handoff, self.transfer, self.antientropy, self.ledger, self.departure):
             service.layout_changed()
+        self._update_shippers()
+
+    def region_states_changed(self) -> None:
+        self.retirement.region_states_changed()
+        self._region_departure.layout_changed()
+
+    def new_region_services(self) -> list[Service]:
+        """Return the services that the regions now need, and that no call has returned before."""
+        states, needed = self._node_state.region_states, list[Service]()
+        if self.shipping_by_region:
+            needed += self.shipping_by_region.values()
+            needed += (
+                self.region_repair,
+                self.watermark_tree,
+                self.region_catch_up,
+                self.readmission,
+            )
+        if states.retiring_regions:
+            needed.append(self.retirement)
+        if states.has_left(self._region):
+            needed.append(self._region_departure)
+        new = [service for service in needed if service.name not in self._running_region_services]
+        self._running_region_services.update(service.name for service in new)
+        return new
 
     def services(self) -> list[Service]:
         """Return the services to run, in start order.
@@ -205,13 +254,6 @@ class BackgroundServices(ServiceBase):
         ]
         local += [IdFilterBuilder(self._context), self.drain]
         local += [self.probation_review, self.catch_up]
-        cross_region: list[Service] = [
-            *self.shipping_by_region.values(),
-            self.region_repair,
-            self.watermark_tree,
-            self.region_catch_up,
-            self.readmission,
-        ]
         erasing: list[Service] = [
             self.deleted_content_eraser,
             self.erased_copy_cleaner,
@@ -221,7 +263,7 @@ class BackgroundServices(ServiceBase):
             self.departure,
             OldDigestEraser(self._context),
         ]
-        return [*local, *(cross_region if self.shipping_by_region else ()), *erasing, self.wrapping]
+        return [*local, *self.new_region_services(), *erasing, self.wrapping]
 
 
 def background_rates(settings: ClusterSettings) -> dict[str, int]:

@@ -88,6 +88,9 @@ class Runner:
         #: Aligns the pauses of idle services, so that their timers fire together.
         self._timer_coalescing = coalescing
         self.is_stopping = False
+        #: The services that ``add`` has received before ``run``, and how it starts later ones.
+        self._added: list[Service] = []
+        self._start: Callable[[Service], object] = self._added.append
         self._pause_futures: dict[asyncio.Future[None], None] = {}
         #: For each pause with a timer, its service and that service's interval at its start.
         self._timed_pauses: dict[asyncio.Future[None], tuple[Service, float]] = {}
@@ -97,6 +100,11 @@ class Runner:
         for pause, (service, interval_s) in self._timed_pauses.items():
             if service.interval_s < interval_s:
                 wake(pause)
+
+    def add(self, service: Service) -> None:
+        """Run one more service, which a change of the cluster has made necessary."""
+        if not self.is_stopping:
+            self._start(service)
 
     def stop(self) -> None:
         self.is_stopping = True
@@ -108,10 +116,11 @@ class Runner:
     ) -> None:
         """Run services concurrently, and return once all have finished or been stopped."""
         async with asyncio.TaskGroup() as tasks:
-            for service in services:
-                tasks.create_task(
-                    self._run_service(service, background_throttle), name=service.name
-                )
+            self._start = lambda service: tasks.create_task(
+                self._run_service(service, background_throttle), name=service.name
+            )
+            for service in (*services, *self._added):
+                self._start(service)
 
     async def _run_service(self, service: Service, background_throttle: BackgroundThrottle) -> None:
         """Run one service, with jitter so that nodes don't all work at the same moment."""

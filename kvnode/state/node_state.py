@@ -34,6 +34,7 @@ class NodeState:
     Args:
         region: This node's region.
         regions: All other regions.
+        is_founder: Whether the cluster file makes ``region`` a founder.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class NodeState:
         *,
         region: str,
         regions: Sequence[str],
+        is_founder: bool = True,
     ) -> None:
         self._engine = engine
         #: Whether this node waits to learn if its region still keeps only one copy
@@ -52,7 +54,7 @@ class NodeState:
         self._stored_jump_mark: bytes | None = None
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
-        self.region_states = RegionStates(engine, region, regions)
+        self.region_states = RegionStates(engine, region, regions, is_founder=is_founder)
 
     def load_from_disk(self) -> None:
         """Load the state from the database. Call this once, before the replica is loaded."""

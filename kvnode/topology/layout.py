@@ -57,6 +57,7 @@ from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.ring import MovingPartitionOwners, Owners, Ring
 from kvnode.topology.settings import COPIES_MAX, NODES_MAX, NodeSettings, Placement
 
+ADDED_REGION_EPOCH: Final = 2
 _DIGEST_BYTES: Final = 8
 _OWNER_FIELD_NAMES: Final = ("old", "new", "target")
 _MemberIndex = Annotated[int, Meta(ge=0)]
@@ -284,6 +285,17 @@ def build_initial_layout(
     """Return the layout of a new region."""
     owners = assign_owners(members, partitions, copies, initial_placement=placement)
     return Layout(region, 1, RebalancePhase.STABLE, copies, tuple(members), owners, owners, owners)
+
+
+def build_added_layout(
+    members: Sequence[NodeSettings], partitions: int, copies: int, placement: Placement
+) -> Layout:
+    """Return the first layout of a region that is added to a running cluster.
+
+    Its epoch is 2, so that it replaces its own nodes' placeholder (``kvnode.topology.rings``).
+    """
+    initial = build_initial_layout(members[0].region, members, partitions, copies, placement)
+    return msgspec.structs.replace(initial, epoch=ADDED_REGION_EPOCH)
 
 
 def start_layout_change(

@@ -12,6 +12,19 @@ from kvnode.topology.settings import ClusterSettings
 LayoutVersion = tuple[str, int, bytes]
 
 
+class _ByRegion[Value](dict[str, Value]):
+    """A dictionary that still has the last value of a removed region, for work in flight."""
+
+    def __init__(self) -> None:
+        self.former: dict[str, Value] = {}
+
+    def __missing__(self, region: str) -> Value:
+        return self.former[region]
+
+    def remove(self, region: str) -> None:
+        self.former[region] = self.pop(region)
+
+
 class Rings:
     """The newest known layout and ring of each region. All regions have the same partitions.
 
@@ -24,13 +37,19 @@ class Rings:
 
     Args:
         region_of: The region of each node, including nodes that are not members yet.
+        added_region: The process's own region, if that is no founder. Its first layout is only a
+            *placeholder*, until a peer sends the real one.
     """
 
-    def __init__(self, layouts: Iterable[Layout], region_of: dict[NodeId, str]) -> None:
-        self.layouts: Final = {layout.region: layout for layout in layouts}
+    def __init__(
+        self, layouts: Iterable[Layout], region_of: dict[NodeId, str], added_region: str = ""
+    ) -> None:
+        self.layouts: Final = _ByRegion[Layout]()
+        self.layouts.update((layout.region, layout) for layout in layouts)
+        self.added_region: Final = added_region
         #: The replication factor of the first layouts, which come from the cluster file.
         self.initial_copies: Final = min(layout.copies for layout in self.layouts.values())
-        self.by_region: Final[dict[str, Ring]] = {}
+        self.by_region: Final = _ByRegion[Ring]()
         #: The region of every node that was ever known, because a departed node may still be
         #: connected.
         self.region_of: Final = dict(region_of)
@@ -39,7 +58,7 @@ class Rings:
             self.install_layout(layout)
 
     def copy(self) -> Rings:
-        return Rings(self.layouts.values(), self.region_of)
+        return Rings(self.layouts.values(), self.region_of, self.added_region)
 
     def install_layout(self, layout: Layout) -> None:
         """Replace a region's layout and ring, without checking that ``layout`` is newer."""
@@ -48,10 +67,22 @@ class Rings:
         self.by_region[layout.region] = layout.ring()
         self.region_of.update(dict.fromkeys(layout.ids, layout.region))
 
-    def decode_layout_if_newer(self, encoded: bytes) -> Layout | None:
+    def remove_region(self, region: str) -> None:
+        self.layouts.remove(region)
+        self.by_region.remove(region)
+        del self._versions[region]
+
+    def has_real_layout(self, region: str) -> bool:
+        """Return whether a region is known, and its layout is no placeholder."""
+        layout = self.layouts.get(region)
+        return layout is not None and (region != self.added_region or layout.epoch > 1)
+
+    def decode_layout_if_newer(
+        self, encoded: bytes, *, may_be_unknown: bool = False
+    ) -> Layout | None:
         """Decode a layout, and return it if it is newer than its region's current layout.
 
-        Returns None otherwise, or if the region is unknown.
+        Returns None otherwise. The layout of an unknown region counts only with ``may_be_unknown``.
 
         Raises:
             ValueError: The layout is malformed, or belongs to another cluster.
@@ -63,7 +94,8 @@ class Rings:
                 f"{layout.partitions}, but this cluster's is {self.partitions}"
             )
         known = self.layouts.get(layout.region)
-        return layout if known is not None and layout.sort_key() > known.sort_key() else None
+        is_newer = may_be_unknown if known is None else layout.sort_key() > known.sort_key()
+        return layout if is_newer else None
 
     @property
     def partitions(self) -> int:
@@ -101,17 +133,19 @@ class Rings:
         return list(self._versions.values())
 
 
-def build_initial_rings(settings: ClusterSettings) -> Rings:
-    """Build the initial layouts and rings from the cluster file."""
-    replication = settings.replication
+def build_initial_rings(settings: ClusterSettings, own_region: str = "") -> Rings:
+    """Build the founders' first layouts from the cluster file, for a process in ``own_region``."""
+    replication, founders = settings.replication, settings.founding_region_names
+    added = "" if own_region in founders else own_region
     layouts = [
         build_initial_layout(
             region,
-            [node for node in settings.region_nodes(region) if not node.joins],
+            [node for node in settings.region_nodes(region) if region == added or not node.joins],
             replication.partitions,
             replication.copies,
             settings.initial_placement,
         )
         for region in settings.region_names
+        if region in founders or region == added
     ]
-    return Rings(layouts, {node.node_id: node.region for node in settings.node})
+    return Rings(layouts, {node.node_id: node.region for node in settings.node}, added)

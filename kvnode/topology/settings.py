@@ -247,7 +247,7 @@ class NodeSettings(_SettingsTable, frozen=True, kw_only=True, dict=True):
     rpc_port: _Port
     ops_port: _Port
     #: Whether the node was added to an existing cluster. It then owns nothing until a layout change
-    #: admits it.
+    #: admits it. A region whose nodes all have this key was itself added.
     joins: bool = False
 
     @property
@@ -267,6 +267,16 @@ class NodeSettings(_SettingsTable, frozen=True, kw_only=True, dict=True):
     @property
     def ports(self) -> tuple[int, int, int]:
         return self.http_port, self.rpc_port, self.ops_port
+
+
+class CurrentRegions(msgspec.Struct, frozen=True):
+    """What the document service needs to know about the cluster's regions."""
+
+    names: tuple[str, ...]
+    #: The regions that have retired, which a document may still name as its home.
+    retired_names: tuple[str, ...]
+    #: The number of replicas in all regions that may have a write which the others lack.
+    replica_count: int
 
 
 class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
@@ -321,6 +331,22 @@ class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
     def region_names(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(node.region for node in self.node))
 
+    @property
+    def founding_region_names(self) -> tuple[str, ...]:
+        """The regions whose first layouts follow from this file."""
+        founders = {node.region for node in self.node if not node.joins}
+        return tuple(region for region in self.region_names if region in founders)
+
+    @property
+    def current_regions(self) -> CurrentRegions:
+        names = self.region_names
+        return CurrentRegions(names, (), self.replication.copies * len(names))
+
+    def with_regions(self, regions: CurrentRegions) -> ClusterSettings:
+        """Return these settings with the regions of a running cluster."""
+        fields: dict[str, Any] = msgspec.structs.asdict(self) | {"reported_regions": regions}
+        return _SettingsWithRegions(**fields)
+
     def with_copies(self, copies: int) -> ClusterSettings:
         """Return these settings with a layout's replication factor."""
         replication = msgspec.structs.replace(self.replication, copies=copies)
@@ -328,6 +354,16 @@ class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
 
     def region_nodes(self, region: str) -> tuple[NodeSettings, ...]:
         return tuple(node for node in self.node if node.region == region)
+
+
+class _SettingsWithRegions(ClusterSettings, frozen=True, kw_only=True):
+    """The settings of a cluster whose regions differ from the file's. No file has its field."""
+
+    reported_regions: CurrentRegions
+
+    @property
+    def current_regions(self) -> CurrentRegions:
+        return self.reported_regions
 
 
 def resolve_quorum(quorum: Quorum, copies: int) -> int:

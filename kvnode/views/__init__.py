@@ -7,6 +7,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     members.py      the current nodes and their addresses, derived from several nodes' reports
     nodes.py        the responses of a node's admin API
     layout.py       the plan and progress of a layout change
+    regions.py      a new region, and the stages of a retirement
     traces.py       traces, merged across nodes
     rates.py        request rates and latency percentiles
     backup.py       the messages of backups and restores

@@ -13,12 +13,14 @@ REPLACED: Final = "replaced"
 COPIED: Final = "copied"
 GONE: Final = "gone"
 INHERITED: Final = "inherited"
+RETIRED: Final = "retired"
 _REASON_BY_CAUSE: Final = {
     LEFT: "it left the cluster without erasing all its files",
     REPLACED: "its disk was replaced, emptied or rolled back",
     COPIED: "it runs on a copy of its files, and the original may remain",
     GONE: "its region was declared gone",
     INHERITED: "it was not known to be wiped when the restored backup was taken",
+    RETIRED: "its region has retired, and it has not erased all its files",
 }
 FORMER_DISK_KEY_PREFIX: Final = b"w"
 REMAINS_BYTES_MAX: Final = 253
@@ -33,7 +35,7 @@ class FormerDisk(msgspec.Struct, frozen=True):
     region: str
     cause: str
     #: Orders the disks with the same node and cause: a layout's epoch, a node's incarnation, or a
-    #: region's state counter.
+    #: region's state counter. A region retires only once, so that cause has the number 0.
     number: int
     #: What a leaving node could not erase; empty if it did not report that.
     remains: str = ""

@@ -37,6 +37,10 @@ class ClusterView(msgspec.Struct, frozen=True):
     registered: list[str] = []
     staged: list[str] = []
     gone_regions: list[str] = []
+    #: Regions that have retired, or that an operator has made the cluster forget.
+    left_regions: list[str] = []
+    #: The regions that belong to the cluster whatever a file says, until they have left.
+    listed_regions: list[str] = []
 
 
 class Roster(msgspec.Struct, frozen=True):

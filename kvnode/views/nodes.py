@@ -17,6 +17,7 @@ from kvnode.views.follower import FollowedBackupView
 from kvnode.views.layout import LayoutView
 from kvnode.views.node_keys import NodeKeysView
 from kvnode.views.rates import Traffic
+from kvnode.views.regions import RetirementStage
 from kvnode.views.token_files import FiledToken
 from kvnode.views.traces import TraceView
 
@@ -47,8 +48,6 @@ class DrainState(Enum):
     STOPPING = "stopping"
 
 
-#: The start of the reason why a node of a region that was declared gone is not ready.
-DECLARED_GONE_REASON: Final = "an operator has declared region"
 #: Why the node of ``stele serve --backup`` is not ready during its restore.
 RESTORING_REASON: Final = "restoring a backup"
 #: Why a node serves no clients (``kvnode.services.backup.gate``). The Helm chart tests for both.
@@ -214,6 +213,14 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     nodes_unaware_of_gone_regions: list[str] = msgspec.field(default_factory=list, name="unaware")
     #: Regions that were declared back, and have yet to serve clients again.
     returning_regions: list[str] = msgspec.field(default_factory=list, name="returning")
+    #: Those of them that were added, and have never served.
+    new_regions: list[str] = []
+    #: The stage of each region that is retiring.
+    retiring_regions: dict[str, RetirementStage] = {}
+    #: Regions that have retired, or that an operator has made the cluster forget.
+    left_regions: list[str] = []
+    #: Whether the node's region has yet to be added to the cluster.
+    is_outside: bool = False
     #: The Unix time at which the node detected that its data files were copied, and so may be out
     #: of date. 0 if they were not copied, or if they have since been confirmed as current.
     copied_files_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
@@ -292,6 +299,16 @@ class RegionsView(msgspec.Struct):
     state_version_by_region: dict[str, int] = msgspec.field(default_factory=dict, name="words")
     #: Regions that were declared back, and have yet to serve clients again.
     returning_regions: list[str] = msgspec.field(default_factory=list, name="returning")
+    #: Those of them that were added, and have never served.
+    new_regions: list[str] = []
+    #: The stage of each region that is retiring.
+    retiring_regions: dict[str, RetirementStage] = {}
+    #: Regions that have retired, or that an operator has made the cluster forget.
+    left_regions: list[str] = []
+    #: On the first member of a retiring region, what each node has yet to do in this stage.
+    retirement_waits: dict[str, str] = {}
+    #: The node that can add a region; empty if no region serves.
+    initiator: str = ""
 
 
 class BlockedPurgeView(msgspec.Struct):

@@ -248,7 +248,14 @@ REVERT_LAYOUT = _post("layout/revert", lambda: layout.StagedChanges)
 RAISE_COPIES = _post("layout/copies", lambda: layout.RegionLayout)
 REGIONS = _get("regions", lambda: nodes.RegionsView)
 REGION_GONE = _post("gone/{region}", lambda: nodes.RegionsView)
+#: Also cancels a region's retirement, if its first member receives it.
 REGION_BACK = _post("back/{region}", lambda: nodes.RegionsView)
+#: Adds the region of the running ``nodes``, with ``copies``. The ``initiator`` must receive it.
+ADD_REGION = _post("regions", lambda: nodes.RegionsView, _UPGRADE_TIMEOUT_S)
+#: Starts a region's retirement. Its first member must receive it.
+RETIRE_REGION = _post("regions/{region}/retire", lambda: nodes.RegionsView, _UPGRADE_TIMEOUT_S)
+#: Gives up a region that is declared gone, in a cluster that has added or retired a region.
+FORGET_REGION = _post("regions/{region}/forget", lambda: nodes.RegionsView)
 
 # Credentials and quotas
 TOKENS = _get("tokens", _tokens)

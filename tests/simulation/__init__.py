@@ -15,7 +15,8 @@ older cluster format.
 
 Requests and faults: ``clients.py`` and ``checker`` send requests, and ``programs.py`` does so with
 the Python client; ``subject_readers.py`` fetches subjects; ``nemesis.py``, ``strikes.py`` and
-``changes.py`` inject faults and layout changes; ``conditions.py`` and ``sizes.py`` vary the
+``changes.py`` inject faults and layout changes; ``region_changes.py`` adds and retires regions;
+``conditions.py`` and ``sizes.py`` vary the
 settings of a whole run; ``plan.py`` selects faults; ``erasers.py`` and ``operators.py`` run
 commands, through ``commands.py``; ``swarm.py`` draws all that from a seed, and ``histories.py``
 plays it. ``secret_clients.py`` sends the requests for secrets, and ``secret_workload.py`` draws

@@ -22,7 +22,7 @@ from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.state.region_states import (
     first_return_counter,
     is_region_declared_gone,
-    is_return_counter,
+    is_state_counter,
     return_counter_name,
 )
 from kvnode.storage.keys import (
@@ -37,6 +37,7 @@ from kvnode.topology.ids import DocumentId, NodeId
 
 #: Prefixes of the keys of records, hints and votes.
 _OF_DOCUMENTS = (b"r", b"h", b"v", b"V")
+_COMMIT_MAX_S = 1.0
 
 
 class Atlas:
@@ -196,6 +197,24 @@ class Spoken:
         self._risen = {}
         #: Regions that ``each_quorum`` may skip, each with the start and end of that period.
         self._away = []
+        #: The same for regions that are new or released. These excuse no loss.
+        self._idle = []
+        #: The state with which each added region starts.
+        self._first_words = {}
+
+    def is_added(self, region):
+        """Record that a region starts outside the cluster."""
+        self._first_words[region] = 2
+        self._idle.append((region, 0.0, inf))
+
+    def is_released(self, region):
+        """Record that some disk is storing a region's release, which nodes use a moment earlier."""
+        self._idle.append((region, self._true_s() - _COMMIT_MAX_S, inf))
+
+    def skipped_between(self, start_s, end_s):
+        """Like ``away_between``, with the regions that were new or released."""
+        idle = [region for region, s, until_s in self._idle if s <= end_s and until_s >= start_s]
+        return self.away_between(start_s, end_s) + idle
 
     def said(self, region):
         """Record that an operator has just declared a region gone."""
@@ -209,7 +228,7 @@ class Spoken:
         it.
         """
         region, word = node_or_region_in_key(key), int.from_bytes(value, "big")
-        if is_return_counter(region):
+        if not is_state_counter(region):
             self._take_back(region.partition("/")[0], machine, changes)
             return None
         if word > self._latest.get(region, 0):
@@ -244,7 +263,8 @@ class Spoken:
 
     def is_lost(self, home):
         """Whether a document's home has been declared gone since the document was created."""
-        return self._latest.get(home.region, 0) > home.state or home.region in self._now_away()
+        first = max(home.state, self._first_words.get(home.region, 0))
+        return self._latest.get(home.region, 0) > first or home.region in self._now_away()
 
     def is_misled(self, machine, at_s):
         """Whether a machine may return documents that others have purged.
@@ -290,7 +310,12 @@ class Spoken:
             for name, disk in self._disks.items()
             if self._region_of[name] != region
         ]
-        if region in self._now_away() and not any(_skips(values, region) for values in others):
+        first_word = self._first_words.get(region, 0)
+        if any(_skips(values, region) or _word(values, region) < first_word for values in others):
+            return
+        if (new := (region, 0.0, inf)) in self._idle:
+            self._idle[self._idle.index(new)] = (region, 0.0, self._true_s())
+        if region in self._now_away():
             closing = next(one for one in self._away if one[0] == region and one[2] == inf)
             self._away[self._away.index(closing)] = (*closing[:2], self._true_s())
 

@@ -93,7 +93,7 @@ class Changes(Trouble):
             for machine in map(cluster.nodes.__getitem__, layout.ids):
                 if not machine.process.running or machine.documents is None:
                     return False
-                if machine.serving.layouts.versions != cluster.rings.layout_versions:
+                if not {*machine.serving.layouts.versions} >= {*cluster.rings.layout_versions}:
                     return False
         return True
 

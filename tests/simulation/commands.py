@@ -20,7 +20,7 @@ from cluster.erasure import driver
 from kvnode.admin.reports import report_backup_info
 from kvnode.errors import AdminRequestRefused, ReadFailed, StoreError
 from kvnode.views import routes
-from kvnode.views.backup import with_common_time
+from kvnode.views.backup import combine_reports
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import ignore_late_answer
 
@@ -124,7 +124,7 @@ class SimNodes:
         if not reports:
             raise BackupError("no node responds")
         self.cluster_info = replace(
-            with_common_time(reports[0], reports),
+            combine_reports(reports),
             awaits_follower=any(report.awaits_follower for report in reports),
         )
 

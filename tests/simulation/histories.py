@@ -51,6 +51,7 @@ from tests.simulation.plan import Plan
 from tests.simulation.programs import Programs
 from tests.simulation.progress import probation_ended, probe, probe_full_disks
 from tests.simulation.read_errors import ReadErrors
+from tests.simulation.region_changes import RegionChanges, StageNemesis
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.secret_workload import SecretWorkload, StalledTakes, lose_all_disks
@@ -71,6 +72,8 @@ _LONG_S = 20.0
 _SICKNESS_ALONE_S = 7.0
 #: A change of owners has four phases of over 6 s each. Clients and faults must meet the last too.
 _PHASED_FEATURES, _PHASES_S = {"layouts", "copies"}, 26.0
+#: Faults start for this much longer with each of these features. Clients stay until it is done.
+_REGION_CHANGES, _REGION_CHANGE_S, _REGION_CHANGED_S = {"adding", "retiring"}, 12.0, 70.0
 _SLOW_LINK_S = (0.001, 0.08)
 _DRAINED_S = 30.0
 _WINDOWS_BYTES = (WINDOW_BYTES, WINDOW_BYTES, 2048, 256)
@@ -90,6 +93,7 @@ def random_history(kind, seed, plan=None, **shares):
     order = chance.choice([Order.PROCESSES, Order.PROCESSES, Order.UNIFORM])
     faults_s = chance.uniform(*_FAULTS_S) + _SLOW_S * bool(features & _SLOW_FEATURES)
     faults_s += max(_LONG_S * ("long" in features), _PHASES_S * bool(features & _PHASED_FEATURES))
+    faults_s += _REGION_CHANGE_S * len(features & _REGION_CHANGES)
     rounds = 1 + ("twice" in features)
 
     async def scenario(cluster):
@@ -178,6 +182,10 @@ def _faults(cluster, plan, chance):
     if "copies" in features:
         most = min(4, len(cluster.settings.region_nodes(REGION)))
         faults.append(Raises(cluster, chance.randint(3, most)))
+    if features & _REGION_CHANGES:
+        # Its end switches the retired machines off, which the other faults' ends must see.
+        faults = [changes := RegionChanges(cluster), *faults]
+        faults.append(StageNemesis(cluster, plan, changes))
     kinds = {"finalizing": Finalizer, "own_keys": Rotations, "full_disks": FullDisks}
     kinds |= {"sickness": Sickness, "flicker": Flicker}
     return faults + [kind(cluster, plan) for feature, kind in kinds.items() if feature in features]
@@ -190,7 +198,8 @@ async def _live(cluster, clients, faults, for_s):
     await asyncio.sleep(for_s)
     for fault in faults:
         fault.stop()
-    await asyncio.wait([striking], timeout=_SLOW_S)
+    changes_regions = cluster.features & _REGION_CHANGES
+    await asyncio.wait([striking], timeout=_REGION_CHANGED_S if changes_regions else _SLOW_S)
     for client in clients:
         client.stop()
     await asyncio.gather(working, striking)

@@ -35,6 +35,8 @@ Rules
 10. A commit that drops content leaves the content's key range marked for erasure (I39).
 11. No key seals two rows, no row is written before its key is durable, and no key is destroyed
     while its row is live (I49). ``tests.support.memory`` checks that.
+12. When a retiring region is released, rule 7 holds for every write that it has accepted, and every
+    other region (I120). Its disks are not watched once it has left.
 
 Any other reason to accept a missing record needs an exemption from ``scripts.exemptions``, and a
 test in ``tests/unit/simulation/test_invariants.py`` that the nearest real fault is still caught.
@@ -101,6 +103,8 @@ from tests.simulation.ports import START_MS
 BOUNDS = Bounds(copies=3, clock_error_s=WALL_AHEAD_S + 0.1, late_s=0.12, start_ms=START_MS)
 #: The time from a replica's response until its coordinator has committed the consequences.
 _RESPONSE_DELAY_MAX_S = 2.0
+#: A request that a node has accepted before it was closed is logged by then, on any clock.
+_ACCEPTED_UNTIL_S = 2.0 + BOUNDS.clock_error_s
 
 
 class Commit(msgspec.Struct):
@@ -240,6 +244,8 @@ class DiskWatch:
         #: Returns the latest time that a correct clock shows. None if all clocks are correct.
         self._latest_ms = None
         self._true_s = true_s
+        #: When each retiring region was last closed, and the regions that have been released.
+        self.closed_s, self.released = {}, set()
 
     def judge_by_true_time(self):
         """Check by true time, because the machines' clocks will be wrong (``clocks``)."""
@@ -258,6 +264,30 @@ class DiskWatch:
         for key in unmarked_drops(disk, changes, self._rings.partitions):
             what = f"{disk.name} drops content without an erasure mark, in the row {key!r}"
             self._violated("I39", what, None)
+        for key, value in changes.items():
+            if key[:1] == b"g" and value is not None:
+                self._note_retirement(node_or_region_in_key(key), int.from_bytes(value))
+        if self.bounds.region_of.get(disk.name) not in self._rings.layouts.former:
+            self._check_rows(disk, changes)
+
+    def _note_retirement(self, counter, value):
+        region, _, kind = counter.partition("/")
+        if kind == "retirement" and value % 3 == 2:
+            self.closed_s[region] = self._true_s()
+        if kind == "left" and region not in self.released:
+            self.released.add(region)
+            self.spoken.is_released(region)
+            # A later write only repeats what an election of all regions has decided.
+            until_ms = START_MS + 1000 * (self.closed_s.get(region, 0) + _ACCEPTED_UNTIL_S)
+            for name, other in list(self._untold):
+                if self.bounds.region_of[name] == region and other not in self.away_between(
+                    inf, inf
+                ):
+                    self._check_shipped(self._disks[name], other, until_ms, "I120")
+        if kind == "left" and value == 2 and region in self._rings.layouts:
+            self._rings.remove_region(region)
+
+    def _check_rows(self, disk, changes):
         for key, value in changes.items():
             before = disk.values.get(key)
             if key[:1] in (b"r", b"V") and len(key) > 1:
@@ -303,7 +333,8 @@ class DiskWatch:
                         self._outbox_dropped(disk)
                 case b"k" if value is not None:
                     layout = decode_layout(value)
-                    if layout.sort_key() > self._rings.layouts[layout.region].sort_key():
+                    newest = self._rings.layouts.get(layout.region, layout)
+                    if layout.sort_key() > newest.sort_key():
                         self._rings.install_layout(layout)
                         self.layouts.append((self._true_s(), layout))
                 case b"v" if before not in (None, value) and key == idempotency_vote_key(
@@ -517,7 +548,10 @@ class DiskWatch:
 
     def _told(self, disk, region, value):
         """Check a watermark that is about to be sent to another region."""
-        *_, told_ms = CURSOR_ROW.unpack(value)
+        if region not in self.released:
+            self._check_shipped(disk, region, CURSOR_ROW.unpack(value)[-1], "I20")
+
+    def _check_shipped(self, disk, region, told_ms, invariant):
         untold = self._untold.get((disk.name, region), [])
         self._untold[disk.name, region] = [entry for entry in untold if entry[0] >= told_ms]
         for appended_at_ms, document_id, record in untold:
@@ -545,7 +579,7 @@ class DiskWatch:
             ):
                 what = f"{disk.name} says that {missing} are beyond {told_ms}, and they lack"
                 logged = f"{describe(record)}, logged at {appended_at_ms}"
-                self._violated("I20", f"{what} {logged}", document_id)
+                self._violated(invariant, f"{what} {logged}", document_id)
 
     def _has_all(self, owner, document_id, wanted):
         """Whether an owner has a record, or validly lacks it (expired or purged)."""
@@ -750,7 +784,7 @@ class DiskWatch:
             owner in self.undoubted
             or self.atlas.was_absent_since(owner, partition, since_s)
             or self.atlas.destroyed_since(document_id, since_s, [owner])
-            or self.bounds.region_of[owner] in self.away_between(since_s, inf)
+            or self.bounds.region_of[owner] in self.skipped_between(since_s, inf)
         )
 
     def _hint_changed(self, disk, key, before, changes):
@@ -936,7 +970,7 @@ class DiskWatch:
             return
         assert document_id is not None
         deleted = operation.may_delete
-        away = self.away_between(operation.invoked_s, self._true_s())
+        away = self.skipped_between(operation.invoked_s, self._true_s())
         near = {
             name: disk
             for name, disk in self._disks.items()
@@ -1044,8 +1078,12 @@ class DiskWatch:
         return self.spoken.is_misled(machine, at_s)
 
     def away_between(self, start_s, end_s):
-        """Return the regions that ``each_quorum`` may have skipped in this period (``Spoken``)."""
+        """Return the regions that were gone or being rebuilt in this period (``Spoken``)."""
         return self.spoken.away_between(start_s, end_s)
+
+    def skipped_between(self, start_s, end_s):
+        """Return the regions that ``each_quorum`` may have skipped in this period."""
+        return self.spoken.skipped_between(start_s, end_s)
 
     def holders_during(self, document_id, start_s, end_s):
         """Return the readable replicas that had a record of the document throughout a period."""

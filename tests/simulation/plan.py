@@ -14,7 +14,7 @@ Rules
 import msgspec
 
 #: Every sequence but the conditions.
-FAULTS = (*"befghklopqrstuvwxyz", "n0", "n1", "n2")
+FAULTS = (*"befghjklopqrstuvwxyz", "n0", "n1", "n2")
 
 
 class Trouble:

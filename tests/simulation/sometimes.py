@@ -33,6 +33,7 @@ from tests.simulation.following.faults import COUNTED_IN_FOLLOWING
 from tests.simulation.key_faults import COUNTED_KEY_FAULTS
 from tests.simulation.key_operators import COUNTED_IN_PASSES
 from tests.simulation.lookups import FOUND_ELSEWHERE
+from tests.simulation.region_changes import COUNTED_IN_ADDITIONS, COUNTED_IN_RETIREMENTS
 from tests.simulation.sickness import JUDGED_RACES, JUDGED_READS
 
 _ERRORS = (
@@ -100,6 +101,8 @@ _COUNTED_BY_FEATURE = {
         *(f"sick node: has a {how} disk" for how in ("slow", "hung", "full")),
         *("sick node: loses packets", "sick node: stalls", JUDGED_READS, JUDGED_RACES),
     ),
+    "adding": COUNTED_IN_ADDITIONS,
+    "retiring": COUNTED_IN_RETIREMENTS,
     "clocks": ("long clock fault",),
     "broken_link": ("one link broken",),
     "failover": ("failover and failback",),

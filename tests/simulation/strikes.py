@@ -14,6 +14,7 @@ Rules
 import asyncio
 import contextlib
 from functools import partial
+from math import inf
 
 from kvnode.errors import AdminRequestRefused
 from kvnode.state.region_states import is_region_declared_gone
@@ -278,6 +279,11 @@ class Words(Strikes):
     async def _give_up(self, name):
         """Declare a node's region gone, and later declare it back."""
         region, chance = self._cluster.nodes[name].region, self._chance
+        if "adding" in self._cluster.features:
+            # Until an added region serves, it cannot stand in for another.
+            await self._cluster.until(partial(self._may_give_up, region), _HEALED_S, "no addition")
+            if self._stopped:
+                return
         ails, early = chance.choice(self._ailments), chance.random() < _BACK_EARLY
         away_s, gone_s = chance.uniform(*_REGION_AWAY_S), chance.uniform(*_GONE_S)
         heard_s = chance.uniform(*_HEARD_S)
@@ -290,6 +296,13 @@ class Words(Strikes):
         await asyncio.sleep(heard_s)
         await self._say(region, gone=False)
         undo()
+
+    def _may_give_up(self, region):
+        cluster = self._cluster
+        is_added = region not in cluster.settings.founding_region_names
+        is_known = not cluster.is_outside(region) and self.have_same_region_states()
+        is_ready = not cluster.watch.skipped_between(cluster.now_s(), inf) and not fenced(cluster)
+        return self._stopped or (is_known and (is_added or is_ready))
 
     async def _cut(self, region):
         machines, network = self._cluster.machines, self._cluster.loop.network

@@ -102,6 +102,9 @@ SHARES = {
     "interruptions": 0.3,
     # Regions are declared gone, and readmitted.
     "gone": 0.2,
+    # A region is added, and a region retires. Nodes and the command are killed at each stage.
+    "adding": 0,
+    "retiring": 0,
     # A node is paused during the take or the withdrawal of a secret.
     "stalled_takes": 0.4,
     # At the end, all disks are lost and a backup is restored.
@@ -120,13 +123,15 @@ OTHER_FAULTS = frozenset(
     {
         *("transient", "broken_link", "disks", "read_errors", "full_disks", "clocks", "returns"),
         *("region_faults", "failover", "interruptions", "gone", "stalled_takes", "following"),
-        *("layouts", "copies", "own_keys", "erasures", "backups", "flicker"),
+        *("layouts", "copies", "own_keys", "erasures", "backups", "flicker", "adding", "retiring"),
     }
 )
 _CLIENTS = {"documents", "keys", "sessions"}
 _NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
 _NEEDS |= dict.fromkeys(("three_regions", "interruptions", "homes", "lookups"), "regions")
 _NEEDS |= {
+    "adding": "regions",
+    "retiring": "regions",
     "aging": "following",
     "drain": "purges",
     "long": "purges",
@@ -171,6 +176,10 @@ _EXCLUDED["hints_alone"] |= {"flicker"}
 _EXCLUDED["one_node"] |= {"flicker"}
 # A sick node has a full disk at times, and its witnesses use secrets.
 _EXCLUDED["sickness"] = {"programs", "finalizing"}
+for _name in ("adding", "retiring"):
+    _EXCLUDED[_name] = {"total_loss", "finalizing"}
+# The operator of ``Words`` insists on a declaration that a retirement forbids.
+_EXCLUDED["retiring"] |= {"gone"}
 
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
@@ -215,6 +224,14 @@ PRESETS = {
 PRESETS["aging"] = PRESETS["following"] | {"aging": 1, "purges": 1, "long": 0.3, "regions": 0.1}
 PRESETS["safe"] = {"safe": 1, "flicker": 0.7, "sickness": 0.2, "more_nodes": 0.35, "keys": 0.6}
 PRESETS["safe"] |= {"hints_alone": 0, "returns": 0, "programs": 0, "secrets": 0.05}
+PRESETS["moving"] = _NO_SPECIAL | {
+    "regions": 1,
+    "adding": 0.7,
+    "retiring": 0.7,
+    "three_regions": 0.1,
+}
+PRESETS["moving"] |= {"secrets": 0.5, "homes": 0.6, "safe": 0.3, "lookups": 0.2, "erasures": 0.3}
+PRESETS["moving"] |= {"following": 0.08, "flicker": 0.1, "long": 0, "twice": 0, "more_nodes": 0.1}
 
 
 def features_of(kind, seed, **shares):
@@ -271,6 +288,8 @@ def draw_settings(features, chance):
         regions=regions,
         spares=spares,
         copies=copies,
+        # The document service is in the first region, so that region stays.
+        added=regions[0] * ("adding" in features),
         hints=hints,
         lifecycle=lifecycle,
         antientropy=frequent if needs_antientropy(features) else None,

@@ -28,9 +28,9 @@ from kvnode.views.backup import (
     BackupRequest,
     RestoreBatch,
     RestoreResult,
+    combine_reports,
     common_configuration,
     merge_token_and_quota_entries,
-    with_common_time,
 )
 from kvnode.views.routes import Request
 
@@ -83,7 +83,7 @@ class BackupClient(AbstractContextManager["BackupClient"]):
         reports = responses.received.values()
         #: The cluster's identity, limits and time.
         self.cluster_info = replace(
-            with_common_time(next(iter(reports)), reports),
+            combine_reports(reports),
             token_and_quota_entries=access,
             configuration=common_configuration(reports),
             knows_a_backup=any(info.knows_a_backup for info in reports),

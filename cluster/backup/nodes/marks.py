@@ -123,7 +123,7 @@ class MarkedNodes:
             partition
             for partition in range(info.partitions)
             if partition in changed
-            or any(agreeing[region, partition] < info.quorum for region in regions)
+            or any(agreeing[region, partition] < info.quorum_in(region) for region in regions)
         ]
 
     async def follow(self) -> None:

@@ -208,11 +208,11 @@ class BackupComparison:
 
     def _doubtful_partitions(self) -> list[int]:
         """Apply rule 7."""
-        members, quorum = self._info.members, self._info.quorum
+        members, quorum = self._info.members, self._info.quorum_in
 
         def has_quorum(read: Sequence[str]) -> bool:
             regions = [members[node] for node in dict.fromkeys(read) if node in members]
-            return all(regions.count(region) >= quorum for region in members.values())
+            return all(regions.count(region) >= quorum(region) for region in members.values())
 
         return [
             partition

@@ -127,7 +127,7 @@ class LayoutPhaseService(ServiceBase):
 
     @property
     def is_member(self) -> bool:
-        return self._node in self.own_region_layout.ids
+        return self._node in self.own_region_layout.ids and not self._region_states.is_outside
 
     @property
     def may_coordinate_writes(self) -> bool:
@@ -142,6 +142,11 @@ class LayoutPhaseService(ServiceBase):
         if self._node in layout.joining:
             return not self.remote_nodes_with_outdated_layout(self._member_since_epoch)
         return self.is_member
+
+    @property
+    def request_duration_max_s(self) -> float:
+        """The time within which every request that is now in flight has ended."""
+        return self._request_duration_max_s
 
     @property
     def phase_age_s(self) -> float:
@@ -185,6 +190,8 @@ class LayoutPhaseService(ServiceBase):
         all members are connected and have the current layout (module rule 4).
         """
         own, first = self.own_region_layout, self.own_region_layout.ids[0]
+        if self._region_states.is_own_region_closed:
+            raise AdminRequestRefused(self._region_states.describe_own_problem())
         if self._node != first:
             raise AdminRequestRefused(
                 f"only {first} can start a layout change in region {self._region}; "
@@ -417,13 +424,19 @@ class LayoutPhaseService(ServiceBase):
         ), size_bytes
 
     def _adopt_layout(self, layout: Layout) -> None:
-        before = self._rings.layouts[layout.region]
+        self.install_layout(layout)
+        self._transport.apply_peer_bans()
+
+    def install_layout(self, layout: Layout) -> None:
+        """Use and store a layout, perhaps of a new region. The caller must apply the peer bans."""
+        before = self._rings.layouts.get(layout.region, layout)
+        was_member = self._node in before.ids and self._rings.has_real_layout(layout.region)
         self._rings.install_layout(layout)
         self._node_state.put_layout(layout)
         if layout.region == self._region:
             self._member_progress.clear()
             self._phase_started_s = self._clock.monotonic_s()
-            if self._node not in before.ids:
+            if not was_member:
                 self._member_since_epoch = layout.epoch
         self._log.info(
             "layout.changed",
@@ -434,7 +447,6 @@ class LayoutPhaseService(ServiceBase):
         )
         self._on_layout_adopted(before, layout)
         self._context.set_writes_allowed(self.may_coordinate_writes)
-        self._transport.apply_peer_bans()
         self._sleeper.wake()
         self._disk.call_when_durable(self._on_layout_durable, deferrable=False)
 

@@ -12,6 +12,8 @@ Rules
      files turn out to be a copy.
    - When a region is declared gone, the other regions record the disks of all its nodes. If the
      region returns, its nodes receive erasures again, which closes their records.
+   - When a region has retired, the others record the disks of its nodes. Each of those nodes marks
+     its record as wiped once it has erased its files (``kvnode.services.regions.departure``).
 2. Each event has its own record, so a confirmation never covers a disk that leaves later.
 3. A record only changes from unwiped to wiped, so recording an event twice is harmless.
 4. If a node's old database is set aside in its own directory, the record starts as wiped. The
@@ -31,6 +33,7 @@ from kvnode.views.former_disks import (
     GONE,
     LEFT,
     REPLACED,
+    RETIRED,
     RETURNED,
     FormerDisk,
     unwiped_nodes,
@@ -83,6 +86,12 @@ class FormerDisks(ServiceBase):
         disk = FormerDisk(self._node, self._region, LEFT, epoch, remains)
         self._record(disk, is_wiped=not remains)
 
+    def record_own_retirement(self, remains: str) -> None:
+        """Like ``record_own_departure``, for a node whose whole region has left."""
+        self._record(
+            FormerDisk(self._node, self._region, RETIRED, 0, remains), is_wiped=not remains
+        )
+
     def layout_adopted(self, before: Layout) -> None:
         """Record the nodes that have left, if ``before`` was the last phase of a layout change."""
         if before.phase is RebalancePhase.RETIRE and before.is_last_rebalance_step:
@@ -103,7 +112,7 @@ class FormerDisks(ServiceBase):
         self._record(FormerDisk(self._node, self._region, COPIED, incarnation))
 
     def region_states_changed(self) -> None:
-        """Record the nodes of regions that are gone, and close the records of those that return."""
+        """Record the nodes of regions that are gone or have left, and close those that return."""
         states = self._node_state.region_states
         for disk in self.all():
             is_back = disk.cause == GONE and disk.number < states.state_counter_of(disk.region)
@@ -112,6 +121,11 @@ class FormerDisks(ServiceBase):
         for region in states.gone_regions:
             for node in self._rings.nodes_of(region) if region != self._region else ():
                 self._record(FormerDisk(node, region, GONE, states.state_counter_of(region)))
+        for region in self._rings.layouts.former:
+            is_lost, state = states.is_declared_gone(region), states.state_counter_of(region)
+            cause, number = (GONE, state) if is_lost else (RETIRED, 0)
+            for node in self._rings.nodes_of(region):
+                self._record(FormerDisk(node, region, cause, number))
 
     def _record(self, disk: FormerDisk, *, is_wiped: bool = False) -> None:
         wiped_at_s = max(1, self._sync.now_s) if is_wiped else 0

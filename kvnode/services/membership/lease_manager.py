@@ -171,8 +171,10 @@ class LeaseManager(ServiceBase):
         if len(self._context.settings.region_nodes(self._region)) > 1:
             return inf if is_new else LAYOUT_DELIVERY_MAX_S
         # Nodes on loopback share one cluster file, which therefore lists them all.
-        may_have_peers = is_new and not is_loopback(self._context.node_settings.host)
-        return LAYOUT_DELIVERY_MAX_S if may_have_peers else 0.0
+        may_have_peers = not is_loopback(self._context.node_settings.host) or any(
+            node.joins for node in self._context.settings.node
+        )
+        return LAYOUT_DELIVERY_MAX_S if is_new and may_have_peers else 0.0
 
     def _trust_layout(self) -> None:
         if self._node_state.is_layout_unconfirmed:

@@ -112,8 +112,9 @@ class ReplacedNodeShutdown(ServiceBase):
 
         Returns "" if no peer has done so, or if any peer is connected.
         """
-        # A node that is not a member yet may legitimately be unknown to its peers.
+        # A node that is not a member yet, or whose region retires, may be unknown to its peers.
         is_member = self._node in self._rings.layouts[self._region].ids
+        is_member &= not self._node_state.region_states.is_own_region_closed
         if not is_member or self._transport.peers_with_open_connection():
             return ""
         refusals = self._transport.handshake_failures.values()

@@ -1,4 +1,4 @@
-"""``Readmission`` takes a region that was declared back through the stages of its return.
+"""``Readmission`` takes a region that was added or declared back through the stages of a return.
 
 A region that is being rebuilt cannot vote, so the others do not wait for it, as Raft does not wait
 for a learner. Its nodes announce each further stage (``kvnode.state.region_states``, rule 3).
@@ -39,7 +39,7 @@ from kvnode.topology.ids import NodeId, PartitionId
 
 
 class Readmission(ServiceBase):
-    """Decides when this node's region votes and serves again after ``stele region back``."""
+    """Decides when this node's region votes and serves, after it was added or declared back."""
 
     name = "readmission"
     interval_s = 1.0

@@ -122,6 +122,8 @@ class CrossRegionShipper(OutboxReader):
         self.shipped_bytes = 0
 
     async def run_once(self) -> RunOutcome | asyncio.Future[None]:
+        if self._target_region not in self._rings.by_region:
+            return RunOutcome.FINISHED
         work = await self._send_queued_batches()
         self._log_progress()
         has_outbox = self._target_region in self._outbox.regions

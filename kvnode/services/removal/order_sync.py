@@ -82,6 +82,9 @@ class OrderSync(ServiceBase):
             await self._expire_old_orders()
         return self._sleeper.sleep(_RETRY_INTERVAL_S)
 
+    def has_offered_all_to(self, peer: NodeId) -> bool:
+        return not (self._orders.states and self._is_behind(peer))
+
     def _is_behind(self, peer: NodeId) -> bool:
         cursor = self._cursors.setdefault(peer, _Cursor())
         is_known = cursor.is_current and not cursor.is_offering

@@ -153,7 +153,7 @@ def region_serves_without_catching_up(self):
     return True
 
 
-@instead(RegionStates, "_apply_return_stages", "DID NOT RAISE", _LATE_TAKE)
+@instead(RegionStates, "_apply_stages", "DID NOT RAISE", _LATE_TAKE)
 def returning_region_serves_clients(self, original):
     """A region serves clients while the others still decide without it."""
     original(self)
@@ -176,7 +176,7 @@ def returning_region_answers_alone(self, original):
 
 @instead(
     RegionStates,
-    "_apply_return_stages",
+    "_apply_stages",
     "serves no clients",
     partial(tests.test_returning_region_serves_if_no_other_is_left, 0),
 )

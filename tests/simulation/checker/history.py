@@ -180,7 +180,7 @@ class Operation(msgspec.Struct, eq=False):
             return {own}
         if self.homes:
             return set(self.homes) if len(self.homes) == 1 else set()
-        away = evidence.away_between(self.invoked_s, self.answered_s or inf)
+        away = evidence.skipped_between(self.invoked_s, self.answered_s or inf)
         return {own, *region_of.values()}.difference(away)
 
     def meets_wrong_clock(self, spans):

@@ -79,7 +79,7 @@ class SubjectRead:
     def _holders(self, stored_id):
         """Return the owners in active regions whose disk has the acknowledged document."""
         cluster, create = self._cluster, self._creates[stored_id].answer.stored_document
-        away = cluster.watch.away_between(self._started_s, inf)
+        away = cluster.watch.skipped_between(self._started_s, inf)
         return {
             owner
             for owner in cluster.owners(stored_id)

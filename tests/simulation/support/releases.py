@@ -4,10 +4,10 @@ from kvnode import client
 from kvnode.rpc import handshake, transport
 from kvnode.services.membership import upgrade
 from kvnode.storage import identity, opening
-from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_SERVED_FORMAT
+from kvnode.topology.formats import OLDEST_SERVED_FORMAT, SUPPORTED_FORMAT_MAX
 
 #: The format of a made-up next release.
-NEXT_FORMAT = NEWEST_FORMAT + 1
+NEXT_FORMAT = SUPPORTED_FORMAT_MAX + 1
 
 
 def leave_out_features(monkeypatch, name, *features):
@@ -29,6 +29,7 @@ def run_next_release(monkeypatch):
     monkeypatch.setattr(transport, "FEATURES", (*transport.FEATURES, feature))
     for module in (identity, upgrade):
         monkeypatch.setattr(module, "NEWEST_FORMAT", NEXT_FORMAT)
+        monkeypatch.setattr(module, "SUPPORTED_FORMAT_MAX", NEXT_FORMAT)
 
 
 def keep_format(monkeypatch, number):

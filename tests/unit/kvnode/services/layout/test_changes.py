@@ -323,11 +323,11 @@ async def test_startup_loads_the_stored_layout_unless_a_newer_one_is_in_memory()
     durable = loop.create_future()
     engine.call_when_durable(lambda: durable.set_result(None))
     await durable
-    load_layouts_from_disk(engine, changes.rings)
+    load_layouts_from_disk(engine, changes.rings, "a")
     assert changes.rings.layouts["a"] == begun
     later = next_phase_layout(begun, begun.ids)
     changes.rings.install_layout(later)
-    load_layouts_from_disk(engine, changes.rings)
+    load_layouts_from_disk(engine, changes.rings, "a")
     assert changes.rings.layouts["a"] == later
 
 

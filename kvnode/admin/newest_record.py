@@ -67,10 +67,13 @@ def _missing_majorities(node: Node, stored_id: DocumentId, read: Container[NodeI
     """Return the replicas that were not read, of each active region where they are a majority."""
     partition = partition_of(stored_id, node.rings.partitions)
     unread: set[NodeId] = set()
+    states = node.state.region_states
     for region, ring in node.rings.by_region.items():
+        if states.is_gone(region) or not states.has_own_writes(region):
+            continue
         replicas = ring.replicas_serving_reads(partition)
         missing = [name for name in replicas if name not in read]
-        if 2 * len(missing) > len(replicas) and not node.state.region_states.is_gone(region):
+        if 2 * len(missing) > len(replicas):
             unread.update(missing)
     return unread
 

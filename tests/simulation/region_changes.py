@@ -133,6 +133,7 @@ class RegionChanges(Trouble):
         settings = cluster.settings
         self._added = next(iter({*settings.region_names} - {*settings.founding_region_names}), "")
         self._retiring = settings.region_names[-1] * ("retiring" in cluster.features)
+        self._new = self._added and new_region(cluster, self._added)
         self._work = None
 
     @property
@@ -161,6 +162,12 @@ class RegionChanges(Trouble):
         if region in cluster.settings.region_names:
             await self._check_erasure(region)
             switch_off(cluster, region)
+        # A cluster that restores this one's backup has all regions as founders.
+        members = [node.id for node in self._new.nodes] if self._added else ()
+        nodes = (
+            replace(one, joins=False) if one.id in members else one for one in cluster.settings.node
+        )
+        cluster.settings = replace(cluster.settings, node=tuple(nodes))
 
     async def _change(self):
         cluster, chance = self._cluster, self._chance
@@ -192,7 +199,7 @@ class RegionChanges(Trouble):
         while not has_joined(cluster, region):
             if cluster.is_outside(region):
                 machine = first_member(cluster, initiator)
-                await self._command(machine, actions.add_region, new_region(cluster, region))
+                await self._command(machine, actions.add_region, self._new)
             await asyncio.sleep(_ASK_EVERY_S)
         cluster.met["region added"] += 1
         for machine in founders if chance.random() < 0.5 else ():

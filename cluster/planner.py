@@ -191,13 +191,7 @@ def plan_new_node(
 
     By default, the region is derived from the node's name, the zone is the one with the fewest
     nodes, and the host is that of the region's last node.
-
-    On a loopback address, the ports are derived from the number in the node's name, if those ports
-    are free. A node that rejoins under its old name thus gets its old ports, where its peers expect
-    it.
     """
-    if any(node.id == name for node in settings.node):
-        raise UsageError(f"node {name} already exists. Choose another name.")
     regions = settings.region_names
     candidates = (
         regions if len(regions) == 1 else [prefix for prefix in regions if name.startswith(prefix)]
@@ -209,8 +203,24 @@ def plan_new_node(
             f"cannot tell which region node {name} belongs to. Pass --region, or use the form "
             f"{name}=HOST,region=NAME. The regions are {', '.join(regions)}."
         )
+    node = place_node(settings, name, chosen_region, zone, weight, host or region_nodes[-1].host)
+    extended = msgspec.structs.replace(settings, node=(*settings.node, node))
+    return validate_settings(extended, f"node {name}").node[-1]
+
+
+def place_node(
+    settings: ClusterSettings, name: str, region: str, zone: str | None, weight: float, host: str
+) -> NodeSettings:
+    """Choose the zone and ports of a new node, whose region may be new too. Nothing is validated.
+
+    On a loopback address, the ports are derived from the number in the node's name, if those ports
+    are free. A node that rejoins under its old name thus gets its old ports, where its peers expect
+    it.
+    """
+    if any(node.id == name for node in settings.node):
+        raise UsageError(f"node {name} already exists. Choose another name.")
+    region_nodes = settings.region_nodes(region)
     zone_sizes = Counter(node.zone for node in region_nodes)
-    host = host or region_nodes[-1].host
     same_host = [node for node in settings.node if node.host == host]
     taken = {port for node in same_host for port in node.ports}
     taken |= {
@@ -220,21 +230,20 @@ def plan_new_node(
     by_port = attrgetter("http_port")
     last = max((node for node in same_host if node in region_nodes), key=by_port, default=None)
     first = last or min(settings.node, key=by_port)
-    preferred_step = (
-        number_in_node_name(name) - number_in_node_name(first.id)
-        if last and is_loopback(host)
-        else 0
-    )
+    preferred_step = 0
+    if is_loopback(host) and same_host and (last or not region_nodes):
+        preferred_step = number_in_node_name(name) - number_in_node_name(first.id)
+        preferred_step += 0 if last else _REGION_PORT_STRIDE * len(settings.region_names)
     http_port, rpc_port, ops_port = next(
         ports
         for step in chain([preferred_step], count())
         if taken.isdisjoint(ports := [port + step for port in first.ports])
         and settings.redis.port(ports[0]) not in taken
     )
-    node = NodeSettings(
+    return NodeSettings(
         id=name,
-        region=chosen_region,
-        zone=zone or min(zone_sizes, key=lambda candidate: zone_sizes[candidate]),
+        region=region,
+        zone=zone or min(zone_sizes, key=lambda candidate: zone_sizes[candidate], default="z1"),
         weight=weight,
         host=host,
         http_port=http_port,
@@ -242,8 +251,6 @@ def plan_new_node(
         ops_port=ops_port,
         joins=True,
     )
-    extended = msgspec.structs.replace(settings, node=(*settings.node, node))
-    return validate_settings(extended, f"node {name}").node[-1]
 
 
 def number_in_node_name(name: str) -> int:

@@ -93,11 +93,6 @@ class Cluster:
     def is_secure(self) -> bool:
         return self.file.secure
 
-    @property
-    def regions(self) -> tuple[str, ...]:
-        """The names of the regions, which are fixed when a cluster is created."""
-        return self.file.region_names
-
     def service_at(self, host: str, ops_port: int) -> NodeSettings:
         """Describe a standalone document service as a node, so that it can receive requests."""
         name = host_and_port(host, ops_port)
@@ -115,6 +110,10 @@ class Cluster:
             self._discovered_at_s = time.monotonic()
             self.var.advice.use_hosts(found.nodes)
         return self._roster
+
+    @property
+    def regions(self) -> tuple[str, ...]:
+        return self.roster.regions
 
     @property
     def responding(self) -> list[NodeSettings]:

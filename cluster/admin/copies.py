@@ -29,18 +29,15 @@ _POLL_INTERVAL_S: Final = 0.2
 
 
 def raise_replication_factor(
-    cluster: Cluster, output: Report, copies: int, *, wait: bool = True
+    cluster: Cluster, output: Report, copies: int, *, wait: bool = True, only: str = ""
 ) -> dict[str, RegionLayout]:
     """Raise every active region's replication factor, and return the regions' layouts.
 
-    Raises UsageError or CommandError.
+    ``only`` limits that to one region. Raises UsageError or CommandError.
     """
-    gone = cluster.roster.gone_regions
-    views = {
-        region: _check_region(cluster, region, copies)
-        for region in cluster.regions
-        if region not in gone
-    }
+    regions = [only] if only else cluster.regions
+    gone = [region for region in regions if region in cluster.roster.gone_regions]
+    views = {name: _check_region(cluster, name, copies) for name in regions if name not in gone}
     layouts = _start_regions(cluster, output, views, copies)
     for region in gone:
         output.report(f"region {region} is declared gone; repeat this command if it comes back")

@@ -35,7 +35,7 @@ from cluster.commands.tables import (
     node_table,
 )
 from cluster.errors import EXIT_DEGRADED, UsageError
-from cluster.local.survey import newest_ring
+from cluster.local.survey import newest_rings
 from cluster.terminal import print_stderr
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
@@ -79,13 +79,14 @@ def show_ring(
         return found
 
     rings, errors = call.cluster.query_each(request)
-    regions = {region: newest_ring(region, list(rings.values())) for region in call.cluster.regions}
+    regions = newest_rings(call.cluster.regions, list(rings.values()))
     others = [
         name
         for name, view in rings.items()
         if any(
             ring.epoch == regions[region].epoch and ring.digest != regions[region].digest
             for region, ring in view.all_regions.items()
+            if region in regions
         )
     ]
     output = [

@@ -284,7 +284,8 @@ def _describe_departure(cluster: Cluster, node: str) -> str:
 def forget(call: Invocation, nodes: NodesArgument) -> None:
     """Remove stopped nodes from the cluster file.
 
-    Each node must have been decommissioned with `stele leave`, unless it never joined the cluster.
+    Each node must have been decommissioned with `stele leave`, unless it never joined the cluster,
+    or its region has retired or was declared gone.
     """
     runner_of(call).forget(nodes)
     print_start_or_stop_result(call)

@@ -1,4 +1,4 @@
-"""``stele region``: declares a region permanently lost, or readmits it."""
+"""``stele region``: retires a region, declares it permanently lost, or readmits it."""
 
 import time
 from collections.abc import Collection, Sequence
@@ -6,11 +6,15 @@ from typing import Annotated, Final
 
 import typer
 
+from cluster.admin import jobs, regions
 from cluster.admin.cluster import Cluster, ClusterUnreachable, Responses
 from cluster.commands.layout import require_known_region
 from cluster.commands.options import (
     Invocation,
+    WaitOption,
 )
+from cluster.commands.wiped import fetch_former_disks
+from cluster.deployment.host_file import FIRST_NODE
 from cluster.errors import CommandError, UsageError
 from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
@@ -18,12 +22,78 @@ from cluster.local.survey import explain_stuck_startup
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_list
+from kvnode.views.former_disks import RETIRED
 from kvnode.views.nodes import RegionsView
 
 #: Connected nodes gossip a region's new state within this time.
 _GOSSIP_TIMEOUT_S: Final = 5.0
+#: How long a retirement waits for the nodes to report that they have erased their files.
+_ERASURE_TIMEOUT_S: Final = 60.0
 _POLL_INTERVAL_S: Final = 0.2
 RegionArgument = Annotated[str, typer.Argument(metavar="REGION", help="Region, such as b.")]
+
+
+def retire(
+    call: Invocation,
+    region: RegionArgument,
+    yes: Annotated[bool, typer.Option("--yes", help="Proceed.")] = False,
+    wait: WaitOption = True,
+) -> None:
+    """Take a running region out of the cluster, without losing a document or a secret.
+
+    The region sends its clients away, hands over all that it has, leaves, and erases its files. The
+    other regions then serve its waiting secrets. If the command is interrupted, repeat it. Until
+    the handover has finished, `stele region back` cancels the retirement.
+
+    Without --yes, the command only explains the consequences.
+    """
+    cluster = call.cluster
+    names = [node.id for node in cluster.roster.nodes if node.region == region]
+    if not (names and region in regions.fetch_regions(cluster, besides="").left_regions):
+        _region_nodes(cluster, region, "retire")
+        if not yes:
+            raise CommandError(
+                f"region {region} would stop serving, hand its documents and secrets to the other "
+                "regions, and erase its files. Its name cannot be used again. Make sure that its "
+                f"clients can reach another region, and run `stele region retire --yes {region}`."
+            )
+        regions.request_retirement(cluster, region)
+        if not wait:
+            call.report(f"region {region} is retiring; repeat this command to follow it")
+            call.print_final_result({"region": region, "state": "retiring"})
+            return
+        regions.follow_retirement(cluster, region, call)
+        cluster.refresh()
+    call.report(f"region {region} has left, and the other regions have all that it had")
+    unwiped = _wait_for_erased_files(call, region, names)
+    listed = " ".join(names)
+    call.report(f"next, run `stele stop {listed}`, then `stele forget {listed}`")
+    if call.var.site.has_grown and FIRST_NODE in names:
+        call.report(
+            f"that also ends the backup and the renewals on {FIRST_NODE}, so move those first "
+            "(see docs/regions.md)"
+        )
+    if unwiped:
+        call.report(
+            f"{format_list(unwiped)} may still hold documents; wipe the disks, and confirm that "
+            f"with `stele wiped {' '.join(unwiped)}`"
+        )
+    call.print_final_result({"region": region, "state": "left", "unwiped": unwiped})
+
+
+def _wait_for_erased_files(call: Invocation, region: str, names: Sequence[str]) -> list[str]:
+    """Wait for the nodes of a region that has left, and return those that may still have data."""
+    deadline_s = time.monotonic() + _ERASURE_TIMEOUT_S
+    with call.console.status(f"waiting for region {region} to erase its files"):
+        while True:
+            known = fetch_former_disks(call.cluster).values()
+            disks = [disk for listed in known for disk in listed if disk.cause == RETIRED]
+            wiped = {disk.node for disk in disks if disk.wiped_at_s}
+            unwiped = [name for name in names if name not in wiped]
+            failed = {disk.node for disk in disks if disk.remains}
+            if failed.issuperset(unwiped) or time.monotonic() > deadline_s:
+                return unwiped
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def declare_gone(
@@ -71,10 +141,17 @@ def declare_gone(
 def readmit(call: Invocation, region: RegionArgument) -> None:
     """Readmit a region after `stele region gone`, and wait until its data is rebuilt.
 
-    Until then, the other regions serve as they did while it was gone.
+    Until then, the other regions serve as they did while it was gone. For a region that is
+    retiring, the command cancels that instead.
     """
     cluster = call.cluster
     nodes = _region_nodes(cluster, region)
+    if region not in cluster.roster.gone_regions and _is_retiring(cluster, region):
+        cluster.send(jobs.layout_change_initiator(cluster, region), routes.REGION_BACK(region))
+        wait_for_remote_nodes(nodes, "`stele status` shows the progress", call.console)
+        call.report(f"cancelled the retirement of region {region}, which serves again")
+        call.print_final_result({"region": region, "state": "back"})
+        return
     responses = _announce_region_state(cluster, region, gone=False)
     call.report(f"region {region} is readmitted; notified: {', '.join(responses.received)}")
     if responses.errors:
@@ -103,6 +180,11 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
     )
 
 
+def _is_retiring(cluster: Cluster, region: str) -> bool:
+    views = cluster.send_to_all(routes.REGIONS()).received.values()
+    return any(region in view.retiring_regions for view in views)
+
+
 def _unfinished_return_warning(cluster: Cluster, region: str) -> str:
     """Return a sentence about the other regions that may lack a region's takes, or ""."""
     others = [node for node in cluster.nodes if node.region != region]
@@ -119,12 +201,11 @@ def _unfinished_return_warning(cluster: Cluster, region: str) -> str:
     )
 
 
-def _region_nodes(cluster: Cluster, region: str) -> Sequence[NodeSettings]:
+def _region_nodes(
+    cluster: Cluster, region: str, change: str = "be declared gone (permanently lost)"
+) -> Sequence[NodeSettings]:
     if cluster.regions == (require_known_region(cluster, region),):
-        raise UsageError(
-            f"region {region} is the cluster's only region, so it cannot be declared gone "
-            "(permanently lost)."
-        )
+        raise UsageError(f"region {region} is the cluster's only region, so it cannot {change}.")
     return [node for node in cluster.roster.current if node.region == region]
 
 

@@ -96,7 +96,7 @@ def replace(
 
 def _reject_loss_of_takes(cluster: Cluster, replaced: Set[str]) -> None:
     """Raise UsageError if a region would be rebuilt from another, with its tickets still valid."""
-    if len({node.region for node in cluster.file.node}) < 2:
+    if len(cluster.regions) < 2:
         return
     try:
         rings = cluster.send_to_any(routes.RING()).all_regions

@@ -38,7 +38,7 @@ from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
 from cluster.planner import SINGLE_NODE_BALLAST_BYTES
 from cluster.secure.files import ClusterFiles
-from cluster.secure.plan import Host, HostSpec, plan_new_host
+from cluster.secure.plan import Host, HostSpec, plan_new_host, plan_new_region
 from cluster.terminal import Report
 from kvnode.config.clusterfile import read_cluster_file, validate_settings
 from kvnode.security.authority import certificate_hosts
@@ -50,7 +50,6 @@ from kvnode.topology.settings import (
 )
 from kvnode.views import routes
 from kvnode.views.nodes import NodeAddress
-from kvnode.views.pasting import host_part_of_node_id
 
 REPEAT_ADVICE: Final = "repeat this command to continue"
 COPIES_ADVISED: Final = ReplicationSettings().copies
@@ -73,6 +72,8 @@ def is_interrupted(cluster: Cluster) -> bool:
     # A command that was interrupted may have left the node in its restart.
     is_served = partial(processes.file_lock_holder_pid, cluster.var.foreground_lock_file)
     foreground.wait_until_ready(cluster.file.node[0], lambda: bool(is_served()))
+    if len(cluster.regions) > 1 or cluster.roster.listed_regions:
+        return False
     return len(jobs.fetch_current_layout(cluster, cluster.regions[0]).own_region_layout.ids) < 2
 
 
@@ -85,11 +86,6 @@ def check_served_node(cluster: Cluster) -> None:
         raise UsageError(
             f"cannot add a host, because {var.root} has no TLS. Serve it with --secure first."
         )
-
-
-def count_copies(nodes: Iterable[str]) -> int:
-    """Return the replication factor of a grown cluster with these nodes (rule 5)."""
-    return min(COPIES_ADVISED, len({host_part_of_node_id(node) or node for node in nodes}))
 
 
 def plan_growth(
@@ -114,8 +110,10 @@ def plan_growth(
         # The small write buffers of a single node would slow a cluster down.
         storage = replace(settings.storage, ballast_bytes=StorageSettings().ballast_bytes)
         settings = replace(settings, storage=storage)
-    hosts = []
-    for spec in specs:
+    hosts: list[Host] = []
+    if specs[0].region not in ("", reachable.region):
+        settings, hosts = plan_new_region(settings, specs, per_host)
+    for spec in specs[len(hosts) :]:
         hosts.append(host := plan_new_host(settings, spec, per_host))
         settings = replace(settings, node=(*settings.node, *host.nodes))
     names = certificate_hosts(files.node_credentials(FIRST_NODE).certificate) - {own.host}

@@ -9,14 +9,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from cluster.admin import jobs
+from cluster.admin import api, jobs, regions
 from cluster.admin.cluster import Cluster
 from cluster.admin.copies import advise_more_copies, raise_replication_factor
 from cluster.deployment.host_file import FIRST_NODE
 from cluster.deployment.operator_file import CA_KEY_FILE
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError, translate_keyboard_interrupt
-from cluster.hosts import growth, members
+from cluster.hosts import addresses, growth, members, new_region
 from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
 from cluster.secure.files import list_referenced_files
@@ -25,6 +25,8 @@ from cluster.terminal import Report
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.commands import quote_path
 from kvnode.runtime.paths import exists
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.formatting import format_list
 from kvnode.views.layout import LayoutView
 from kvnode.views.pasting import copy_to_home_command, ssh_command
 
@@ -86,7 +88,11 @@ def grow(
     if own and own != HostSpec(own.name, own.host, own.listen_address):
         raise UsageError(f"{FIRST_NODE} keeps its region, zone and weight. Pass only its address.")
     with translate_keyboard_interrupt(growth.REPEAT_ADVICE):
-        if is_only_member():
+        is_alone = is_only_member()
+        is_region = new_region.is_requested(call.cluster, specs)
+        if is_alone:
+            if is_region:
+                new_region.plan(call.cluster, specs, per_host)
             plan = _plan_first_peers(call, own, specs, per_host)
             if not wait:
                 # Converting now would leave the node without peers and its check for a rollback.
@@ -98,7 +104,15 @@ def grow(
             growth.open_to_peers(call.cluster, plan, call)
         elif own and own.host != (host := call.cluster.node_named(FIRST_NODE).host):
             raise UsageError(f"{FIRST_NODE} is at {host} already. Omit {FIRST_NODE}={own.host}.")
-        return _add_to_first_host(call, specs, per_host, wait=wait)
+        if not is_region:
+            return _add_to_first_host(call, specs, per_host, wait=wait)
+        outcome = _add_region(call, specs, per_host, wait=wait)
+    if wait:
+        call.report(
+            "to act while this host's region is lost, keep a copy of "
+            f"{call.var.credentials.cluster_file} elsewhere"
+        )
+    return outcome
 
 
 def _plan_first_peers(
@@ -116,12 +130,11 @@ def _add_to_first_host(
     call: Call, specs: Sequence[HostSpec], per_host: int, *, wait: bool
 ) -> Outcome:
     """Add the hosts that are not members yet, and raise the copies in the same change."""
-    cluster, region = call.cluster, call.cluster.regions[0]
+    cluster = call.cluster
+    nodes = _resolve_in_one_region(call, specs, per_host)
+    region = nodes[specs[0]][0].region
     layout = jobs.fetch_current_layout(cluster, region).own_region_layout
-    copies = growth.count_copies([*layout.ids, *(spec.name for spec in specs)])
-    nodes = {
-        spec: members.resolve_host_argument(cluster.file, spec, per_host).nodes for spec in specs
-    }
+    copies = regions.count_copies([*layout.ids, *(spec.name for spec in specs)])
     new = [spec for spec in specs if nodes[spec][0].id not in layout.ids]
     if not layout.is_stable and wait:
         jobs.follow_layout_change(cluster, region, layout.epoch, call.console)
@@ -131,7 +144,7 @@ def _add_to_first_host(
         return _pending(files, names, "staged")
     if names:
         members.admit_nodes(cluster, names, call.console)
-    raise_replication_factor(cluster, call, max(copies, layout.target_copies))
+    raise_replication_factor(cluster, call, max(copies, layout.target_copies), only=region)
     call.report(
         f"to replace this host after a loss, you need copies of {call.var.recovery_key_file} and "
         f"{call.var.credentials.root / CA_KEY_FILE}"
@@ -143,11 +156,11 @@ def _add_to_first_host(
 
 
 def add_hosts(call: Call, specs: Sequence[HostSpec], per_host: int, *, wait: bool) -> Outcome:
-    """Add hosts to a cluster of several."""
+    """Add hosts, or a whole region, to a cluster of several."""
     cluster = call.cluster
-    hosts = (members.resolve_host_argument(cluster.file, spec, per_host) for spec in specs)
-    if len(specs) > 1 and len({host.nodes[0].region for host in hosts}) > 1:
-        raise UsageError("the hosts are in different regions. Add each region's hosts in turn.")
+    if new_region.is_requested(cluster, specs):
+        return _add_region(call, specs, per_host, wait=wait)
+    _resolve_in_one_region(call, specs, per_host)
     files, names = _stage(call, specs, per_host)
     if not wait:
         call.report("once the node runs, admit it with `stele layout commit`")
@@ -158,6 +171,39 @@ def add_hosts(call: Call, specs: Sequence[HostSpec], per_host: int, *, wait: boo
     call.report(f"{', '.join(names)} took over a share of region {view.region}")
     advise_more_copies(call, view)
     return view
+
+
+def _resolve_in_one_region(
+    call: Call, specs: Sequence[HostSpec], per_host: int
+) -> dict[HostSpec, Sequence[NodeSettings]]:
+    # Another operator may have added the region.
+    if not set(call.cluster.regions) <= set(call.cluster.file.region_names):
+        members.sync_config_files_from_nodes(call.cluster, call.console)
+    settings = call.cluster.file
+    nodes: dict[HostSpec, Sequence[NodeSettings]] = {
+        spec: members.resolve_host_argument(settings, spec, per_host).nodes for spec in specs
+    }
+    if len({first.region for first, *_ in nodes.values()}) > 1:
+        raise UsageError("the hosts are in different regions. Add each region's hosts in turn.")
+    return nodes
+
+
+def _add_region(call: Call, specs: Sequence[HostSpec], per_host: int, *, wait: bool) -> Outcome:
+    cluster = call.cluster
+    members.sync_config_files_from_nodes(cluster, call.console)
+    for spec in specs:
+        addresses.address_towards(spec.host)
+    planned = new_region.plan(cluster, specs, per_host)
+    written = new_region.write_node_files(cluster, planned)
+    for file, host in written.items():
+        print_deploy_steps(call, file, host.nodes[0].host)
+    if not wait:
+        call.report(_REPEAT_WITH_WAIT)
+        return _pending([*written], [node.id for node in planned.nodes], "planned")
+    new_region.admit_hosts(cluster, planned, call)
+    urls = format_list([api.base_url(node, node.http_port) for node in planned.nodes])
+    call.report(f"give its URLs to the applications or the load balancer: {urls}")
+    return jobs.fetch_current_layout(cluster, planned.region)
 
 
 def _stage(

@@ -15,7 +15,7 @@ Rules
 """
 
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence, Set
 from pathlib import Path
 from typing import Any, Final
 
@@ -70,45 +70,48 @@ def resolve_host_argument(settings: ClusterSettings, spec: HostSpec, per_host: i
 def add_local_nodes(
     cluster: Cluster, specs: Sequence[HostSpec], console: Console
 ) -> list[NodeSettings]:
-    """Add nodes to a local cluster's file, create their databases and start them.
-
-    If the nodes do not start, they are removed from the file again.
-    """
-    var = cluster.var
-    with translate_keyboard_interrupt(), var.lock_local_cluster():
-        before = settings = var.settings()
-        nodes = list[NodeSettings]()
-        check_not_started_elsewhere(var, cluster.nodes)
+    """Plan further nodes for a local cluster's regions, and start them."""
+    with translate_keyboard_interrupt(), cluster.var.lock_local_cluster():
+        settings, nodes = cluster.var.settings(), list[NodeSettings]()
         for spec in specs:
             (node,) = resolve_host_argument(settings, spec).nodes
             nodes.append(node)
-            if node in settings.node:
-                # Reject members, or one that has lost its disk would get an empty database.
-                if node.id in fetch_current_layout(cluster, node.region).own_region_layout.ids:
-                    raise CommandError(f"{node.id} is already a member of region {node.region}.")
-                continue
-            processes.check_ports_free(
-                node_ports([node]),
-                "choose another node name, because the ports are derived from the name",
-            )
-            settings = replace(settings, node=(*settings.node, node))
-        added = settings.node[len(before.node) :]
-        try:
-            if added:
-                var.update_nodes_in_cluster_file(settings)
-            for node in added:
-                print_text(console, f"added {node.id} in zone {node.zone} to {var.cluster_file}")
-            _start_new_nodes(var, nodes, console)
-        except BaseException:
-            if var.settings() != before:
-                # The empty databases stay, and the next attempt uses them.
-                var.update_nodes_in_cluster_file(before)
-                names = ", ".join(node.id for node in added)
-                print_text(console, f"removed {names} from {var.cluster_file} again")
-            raise
-        balancer.update_load_balancer_nodes(var, settings)
+            if node not in settings.node:
+                settings = replace(settings, node=(*settings.node, node))
+            elif node.id in fetch_current_layout(cluster, node.region).own_region_layout.ids:
+                # A member that has lost its disk would get an empty database.
+                raise CommandError(f"{node.id} is already a member of region {node.region}.")
+        start_local_nodes(cluster, nodes, console)
     cluster.refresh()
     return nodes
+
+
+def start_local_nodes(cluster: Cluster, nodes: Sequence[NodeSettings], console: Console) -> None:
+    """Add nodes to a local cluster's file, create their databases and start them.
+
+    If they do not start, they are removed from the file again. The caller holds the lock.
+    """
+    var, before = cluster.var, cluster.var.settings()
+    check_not_started_elsewhere(var, cluster.nodes)
+    added = [node for node in nodes if node not in before.node]
+    processes.check_ports_free(
+        node_ports(added), "choose another node name, because the ports are derived from the name"
+    )
+    settings = replace(before, node=(*before.node, *added))
+    try:
+        if added:
+            var.update_nodes_in_cluster_file(settings)
+        for node in added:
+            print_text(console, f"added {node.id} in zone {node.zone} to {var.cluster_file}")
+        _start_new_nodes(var, nodes, console)
+    except BaseException:
+        if var.settings() != before:
+            # The empty databases stay, and the next attempt uses them.
+            var.update_nodes_in_cluster_file(before)
+            names = ", ".join(node.id for node in added)
+            print_text(console, f"removed {names} from {var.cluster_file} again")
+        raise
+    balancer.update_load_balancer_nodes(var, settings)
 
 
 def _start_new_nodes(
@@ -178,9 +181,7 @@ def stage_change(cluster: Cluster, region: str, change: StagedChanges) -> None:
     cluster.send(first, routes.STAGE_LAYOUT(body=change))
     if cluster.is_secure:
         # A node with this name may have had another address, which other hosts' files still have.
-        _announce_moved_node_addresses(
-            cluster, [first], cluster.var.site.addresses_to_announce(change.add)
-        )
+        announce_addresses(cluster, [first], cluster.var.site.addresses_to_announce(change.add))
     cluster.refresh()
 
 
@@ -230,9 +231,7 @@ def replace_host(cluster: Cluster, spec: HostSpec, console: Console) -> tuple[Pa
     path = files.write_node_file(updated, host)
     moved = [node for node in host.nodes if node not in settings.node]
     if moved:
-        _announce_moved_node_addresses(
-            cluster, [node for node in cluster.nodes if node.id not in names], moved
-        )
+        announce_addresses(cluster, [node for node in cluster.nodes if node.id not in names], moved)
     for node in moved:
         print_text(console, f"the other nodes now expect {node.id} at {node.host}")
     files.write_settings_to_all_files(updated)
@@ -240,10 +239,10 @@ def replace_host(cluster: Cluster, spec: HostSpec, console: Console) -> tuple[Pa
     return path, names
 
 
-def _announce_moved_node_addresses(
+def announce_addresses(
     cluster: Cluster, others: Sequence[NodeSettings], moved: Sequence[NodeSettings]
 ) -> None:
-    """Send the addresses of moved nodes to one running node, which gossips them to the rest."""
+    """Send the addresses of new or moved nodes to one running node, which gossips them."""
     for node in moved:
         address = NodeAddress(node.host, *node.ports)
         cluster.send_to_any(routes.SET_ADDRESS(node.id, body=address), others)
@@ -362,13 +361,15 @@ def _remove_nodes(
     with var.lock_cluster_files():
         members = _prepare_removal(cluster, nodes)
         # Clear ``joins`` on nodes that are members now, so that they count toward the replication
-        # factor.
+        # factor. An added region must not become a founder.
+        founders = settings.founding_region_names
         remaining = (
-            replace(node, joins=node.joins and node.id not in members)
+            replace(node, joins=False) if node.id in members and node.region in founders else node
             for node in settings.node
             if node.id not in names
         )
         updated = replace(settings, node=tuple(remaining))
+        _give_up_gone_regions(cluster, {node.region for node in nodes})
         # Remove all nodes in one write: a partly removed region would have too few nodes to be
         # valid.
         write(updated, names)
@@ -377,6 +378,14 @@ def _remove_nodes(
             print_text(console, f"removed {name} from {var.cluster_file}")
         launch.archive_node_data(var, names, console)
         balancer.update_load_balancer_nodes(var, updated)
+
+
+def _give_up_gone_regions(cluster: Cluster, regions: Set[str]) -> None:
+    """Make the nodes forget those regions that are declared gone, where a file is not enough."""
+    roster = cluster.roster
+    others = [node for node in cluster.nodes if node.region not in roster.gone_regions]
+    for region in regions & roster.listed_regions & {*roster.gone_regions}:
+        cluster.send_to_any(routes.FORGET_REGION(region), others)
 
 
 def _prepare_removal(cluster: Cluster, nodes: Sequence[NodeSettings]) -> set[str]:
@@ -397,10 +406,12 @@ def _prepare_removal(cluster: Cluster, nodes: Sequence[NodeSettings]) -> set[str
     }
     for node in nodes:
         region_ids = [peer.id for peer in cluster.file.region_nodes(node.region)]
-        if node.region in gone and any(name not in names for name in region_ids):
+        if node.region not in regions and any(name not in names for name in region_ids):
+            is_gone = node.region in gone
+            why = "was declared gone (permanently lost)" if is_gone else "is not in the cluster"
             raise CommandError(
-                f"region {node.region} was declared gone (permanently lost), so its nodes must be "
-                f"removed together. Run `stele forget {' '.join(region_ids)}`."
+                f"region {node.region} {why}, so its nodes must be removed together. Run `stele "
+                f"forget {' '.join(region_ids)}`."
             )
         if node.id in members:
             raise CommandError(

@@ -9,6 +9,8 @@ Rules
    cluster, and an erasure would reach only one of the two.
 2. The directory appears atomically, as the last step. The steps before it can be repeated.
 3. The peers learn the new address first. They then reject the old host if it comes back.
+4. If the node was alone in its region, that region is declared gone and back. Only the lost disk
+   knew which of its secrets had been taken.
 """
 
 from collections.abc import Sequence
@@ -74,14 +76,23 @@ class Rejoining:
     ) -> None:
         self._var, self._ca_key = var, ca_key
         self._cluster = cluster = _connect(var, peers, ca_key)
-        layout = jobs.fetch_current_layout(cluster, peers[0].region).own_region_layout
-        if layout.copies == 1:
+        old = cluster.node_named(FIRST_NODE)
+        layouts = jobs.fetch_current_layout(cluster, peers[0].region).regions
+        layout, has_regions = layouts[old.region], len(cluster.regions) > 1
+        #: Whether rule 4 applies.
+        self.loses_region = has_regions and [*layout.ids] == [FIRST_NODE]
+        if has_regions and not cluster.roster.listed_regions:
+            raise CommandError(
+                f"the cluster was created with all its regions, so {FIRST_NODE} is no first host. "
+                "Replace a lost host with `stele replace NODE=HOST`."
+            )
+        if layout.copies == 1 and not self.loses_region:
             raise CommandError(
                 f"the other nodes cannot rebuild {FIRST_NODE}, because it had the only copy of its "
                 "documents. Stop them, and restore the backup with --alone."
             )
-        old = cluster.node_named(FIRST_NODE)
-        self._others = [node for node in cluster.nodes if node.id in layout.ids and node != old]
+        ids = {name for region in layouts.values() for name in region.ids}
+        self._others = [node for node in cluster.nodes if node.id in ids and node != old]
         own = own or HostSpec(FIRST_NODE, _default_address(old.host, peers[0].host))
         addresses.check_own_address(own, [node.host for node in self._others])
         port = options.port or old.http_port
@@ -126,6 +137,8 @@ class Rejoining:
             create_cluster_directory(root, settings, hosts, secret, names, self._ca_key)
             install_keys(var, backup_key, secret)
             address = NodeAddress(node.host, *node.ports)
+            for route in (routes.REGION_GONE, routes.REGION_BACK) if self.loses_region else ():
+                self._cluster.send_to_any(route(node.region), self._others)
             self._cluster.send_to_any(routes.SET_ADDRESS(node.id, body=address), self._others)
 
         with var.lock_local_cluster(create=True):

@@ -72,8 +72,8 @@ def reconfiguring(
             _reload(var, after, report, is_first=False)
 
 
-def reload_certificates(var: ClusterDirectory) -> None:
-    """Make a running local load balancer follow a rotation. Raises CommandError."""
+def reload_load_balancer(var: ClusterDirectory) -> None:
+    """Make a running local load balancer use new certificates or regions. Raises CommandError."""
     if _is_running(var):
         _reload(var, balancer.read_overrides(var), lambda _: None, is_first=False)
 

@@ -30,6 +30,7 @@ from kvnode.views.cluster import (
     LoadBalancerView,
     NodeState,
     NodeView,
+    absent_regions,
     node_view_from_status,
     regions_declared_gone,
 )
@@ -68,7 +69,14 @@ def query_nodes(
             views = [
                 replace(view, status=full_statuses.get(view.node.id, view.status)) for view in views
             ]
-    ids, gone = members_by_region(views), regions_declared_gone(views)
+    absent = absent_regions(views)
+    views = [
+        replace(view, state=NodeState.NOT_MEMBER, problem=None)
+        if view.node.region in absent
+        else view
+        for view in views
+    ]
+    ids, gone = members_by_region(views), [*regions_declared_gone(views), *absent]
     return [_infer_unresponsive_node_state(view, views, ids, gone) for view in views]
 
 
@@ -198,13 +206,21 @@ def _replicas_by_region(
         rings = list(cluster.send_to_all(routes.RING(), nodes).received.values())
     except ClusterUnreachable:
         return {}
-    return {region: newest_ring(region, rings).owners for region in cluster.regions}
+    return {region: ring.owners for region, ring in newest_rings(cluster.regions, rings).items()}
 
 
-def newest_ring(region: str, rings: Sequence[RingView]) -> RegionRing:
-    """Return a region's newest layout (ring), preferring reports from the region's own nodes."""
-    candidates = [(view.all_regions[region], view.region == region) for view in rings]
-    return max(candidates, key=lambda candidate: (candidate[1], candidate[0].epoch))[0]
+def newest_rings(regions: Sequence[str], views: Sequence[RingView]) -> dict[str, RegionRing]:
+    """Return the newest ring of each region that a view has, preferring the region's own nodes."""
+    candidates = sorted(
+        (
+            ((view.region == region, ring.epoch), ring)
+            for view in reversed(views)
+            for region, ring in view.all_regions.items()
+        ),
+        key=itemgetter(0),
+    )
+    newest = {ring.region: ring for _, ring in candidates}
+    return {region: newest[region] for region in regions if region in newest}
 
 
 def _load_balancer_findings(

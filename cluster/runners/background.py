@@ -151,10 +151,15 @@ class Background(Runner):
 
     @override
     def add_hosts(self, specs: Sequence[HostSpec], per_host: int, *, wait: bool) -> object:
-        from cluster.hosts import growth, joining
+        from cluster.hosts import growth, joining, new_region
+
+        call = self._call
+        is_served = processes.is_in_foreground(self._var, processes.find(self._var, FIRST_NODE))
+        if not is_served and new_region.is_requested(call.cluster, specs):
+            return new_region.add_locally(call.cluster, specs, per_host, call, wait=wait)
 
         def is_only_member() -> bool:
-            if not processes.is_in_foreground(self._var, processes.find(self._var, FIRST_NODE)):
+            if not is_served:
                 raise UsageError(
                     f"cannot add a host, because {self._var.root} is a local cluster that `stele "
                     "serve` does not run. Start its service, or add a local node with `stele "

@@ -25,6 +25,7 @@ from cluster.errors import UsageError
 from cluster.planner import (
     Partitioning,
     apply_initial_settings,
+    place_node,
     plan_new_node,
 )
 from kvnode.config.clusterfile import validate_settings
@@ -34,6 +35,7 @@ from kvnode.topology.settings import (
     ClusterSettings,
     EdgeSettings,
     NodeSettings,
+    ReplicationSettings,
     is_ip_address,
     is_loopback,
 )
@@ -161,8 +163,6 @@ def plan_secure_cluster(
     like: Partitioning | None = None,
 ) -> tuple[ClusterSettings, list[Host]]:
     """Return the settings of a new secure cluster, and the nodes of each host."""
-    if not 1 <= per_host <= NODES_PER_HOST_MAX:
-        raise UsageError(f"--per-host {per_host}: a host runs 1 to {NODES_PER_HOST_MAX} nodes.")
     if not 1 <= port_base <= _PORT_BASE_MAX:
         raise UsageError(
             f"--port-base {port_base}: the port base must be from 1 to {_PORT_BASE_MAX}."
@@ -203,6 +203,34 @@ def plan_new_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) 
     return Host(spec.name, settings.node[-per_host:], spec.listen_address)
 
 
+def plan_new_region(
+    settings: ClusterSettings, specs: Sequence[HostSpec], per_host: int
+) -> tuple[ClusterSettings, list[Host]]:
+    """Return the settings with a region's hosts, and those hosts. Raises UsageError or ConfigError.
+
+    If the settings have the region already, ``specs`` must name exactly its nodes.
+    """
+    region, hosts = specs[0].region, list[Host]()
+    if known := {node.id: node for node in settings.region_nodes(region)}:
+        places = {(name, spec.host) for spec in specs for name in _node_ids(spec.name, per_host)}
+        if places != {(node.id, node.host) for node in known.values()}:
+            listed = " ".join(f"{node.id}={node.host}" for node in known.values())
+            raise UsageError(
+                f"the cluster file has other nodes for region {region}: {listed}. Name exactly "
+                f"those, or stop them and run `stele forget {' '.join(known)}`."
+            )
+    for spec in specs:
+        names = _node_ids(spec.name, per_host)
+        for name in (name for name in names if name not in known):
+            known[name] = place_node(settings, name, region, spec.zone, spec.weight, spec.host)
+            settings = msgspec.structs.replace(settings, node=(*settings.node, known[name]))
+        hosts.append(Host(spec.name, tuple(known[name] for name in names), spec.listen_address))
+    # The cluster judges the number of nodes, because the file may not have its replication factor.
+    single_copy = msgspec.structs.replace(settings, replication=ReplicationSettings(copies=1))
+    validate_settings(single_copy, f"region {region}")
+    return settings, hosts
+
+
 def plan_host_replacement(
     settings: ClusterSettings, names: Sequence[str], file: str, spec: HostSpec
 ) -> tuple[ClusterSettings, Host]:
@@ -223,6 +251,8 @@ def plan_host_replacement(
 
 def _node_ids(name: str, per_host: int) -> list[str]:
     """Return the ids of a host's nodes: ``name`` for a single node, or else name-1, name-2, ..."""
+    if not 1 <= per_host <= NODES_PER_HOST_MAX:
+        raise UsageError(f"--per-host {per_host}: a host runs 1 to {NODES_PER_HOST_MAX} nodes.")
     return [f"{name}-{n}" for n in range(1, per_host + 1)] if per_host > 1 else [name]
 
 

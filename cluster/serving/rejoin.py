@@ -58,13 +58,13 @@ def replace_first_host(
     """Make an empty directory that of the lost first host. Raises CommandError."""
     saved, problem = manifest.configuration, _describe(storage, running)
     assert saved is not None
-    has_grown = saved.initial_copies == 1 and len(saved.copies) == 1 and manifest.secure
-    if not has_grown or saved.members[0].id != FIRST_NODE or var.has_cluster():
+    has_grown = saved.initial_copies == 1 and manifest.secure
+    if not has_grown or all(node.id != FIRST_NODE for node in saved.members) or var.has_cluster():
         raise UsageError(
             f"{problem}, so nothing was restored. Replace a lost host with `stele replace "
             "NODE=HOST`, or test the backup with --rehearse."
         )
-    if running[0].id == FIRST_NODE:
+    if any(node.id == FIRST_NODE for node in running):
         raise UsageError(
             f"{problem}, so nothing was restored. To move the first host here, stop its service "
             "first. To test the backup, add --rehearse."
@@ -92,6 +92,11 @@ def replace_first_host(
         f"this host is {FIRST_NODE} now, at {replacement.node.host}; applications keep their "
         f"tokens and ca.crt. Once the old disk is wiped, run `stele wiped {FIRST_NODE}`"
     )
+    if replacement.loses_region:
+        print_stderr(
+            f"region {replacement.node.region} had no other node, so it is rebuilt from the other "
+            "regions, and its waiting secrets are void"
+        )
     if files := [
         path for path in list_referenced_files(replacement.settings) if not exists(Path(path))
     ]:

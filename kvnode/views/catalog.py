@@ -53,7 +53,7 @@ FindingCode = Literal[
     "access-log", "access-log-off", "credentials-unread", "token-expired",
     "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
     "backup-ahead", "backup-closed", "backup-wait", "slow", "token-tenants", "check-failed",
-    "backup-same-disk",
+    "backup-same-disk", "region-outside", "region-left",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -216,6 +216,14 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                     "region missed, and confirms requests with the other region until then"
                 ),
                 "restore": "wait: it admits clients once its restore has finished",
+                "new": (
+                    "keep all nodes of its region up and wait: the region serves once it has "
+                    "everything, and no other region waits for it"
+                ),
+                "retire": (
+                    "keep all nodes of all regions up and wait: repeating `stele region retire` "
+                    "shows what is left, and `stele region back` cancels the retirement"
+                ),
                 "return": (
                     "start all nodes of its region and wait: the region serves again once it is "
                     "rebuilt, and the other regions serve without it until then"
@@ -1517,6 +1525,26 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"{format_values(v['region'])}` once it has nodes again"
             ),
             cause="An operator ran `stele region gone`.",
+            is_about_setup=True,
+        ),
+        "region-outside": FindingType(
+            Severity.WARNING,
+            symptom="is in the cluster file, but has not been added to the cluster",
+            advice=lambda v: (
+                "repeat the `stele add` that created it, or stop its nodes and remove them with "
+                f"`stele forget {format_command_arguments(v['names'])}`"
+            ),
+            cause="`stele add` was interrupted, or ran with `--no-wait`.",
+            is_about_setup=True,
+        ),
+        "region-left": FindingType(
+            Severity.NOTE,
+            symptom="has left the cluster",
+            advice=lambda v: (
+                "stop its nodes, and remove them from the cluster file with `stele forget "
+                f"{format_command_arguments(v['names'])}`"
+            ),
+            cause="An operator ran `stele region retire`.",
             is_about_setup=True,
         ),
         "layout": FindingType(

@@ -91,9 +91,9 @@ def node_view_from_status(
         trouble = make_finding("backup-closed", node.id)
     elif [*status.reasons] == [AWAITING_FOLLOWER_REASON]:
         trouble = make_finding("backup-wait", node.id)
-    elif node.region in status.returning_regions:
+    elif kind := _name_change_of_region(status):
         trouble = make_finding(
-            "not-ready", node.id, severity=Severity.WARNING, reasons=status.reasons, kind="return"
+            "not-ready", node.id, severity=Severity.WARNING, reasons=status.reasons, kind=kind
         )
     elif len(status.reasons) == 1 and status.reasons[0].startswith(CATCHING_UP_REASON):
         trouble = make_finding(
@@ -107,6 +107,13 @@ def node_view_from_status(
     ):
         trouble = make_finding("not-ready", node.id, reasons=status.reasons, kind="clock")
     return NodeView(node, state, status, trouble, process)
+
+
+def _name_change_of_region(status: NodeStatus) -> str:
+    """Return the kind of advice for a node that is not ready because its region changes, or ""."""
+    if status.region in status.returning_regions:
+        return "new" if status.region in status.new_regions else "return"
+    return "retire" if status.region in status.retiring_regions else ""
 
 
 class LoadBalancerView(msgspec.Struct, frozen=True):
@@ -124,11 +131,27 @@ class LoadBalancerView(msgspec.Struct, frozen=True):
 
 def regions_declared_gone(views: Sequence[NodeView]) -> list[str]:
     """Return the regions that an operator has declared lost, according to any responding node."""
-    return list(
-        dict.fromkeys(
-            region for view in views if view.status for region in view.status.gone_regions
-        )
-    )
+    declared = (region for view in views if view.status for region in view.status.gone_regions)
+    left = regions_that_have_left(views)
+    return [region for region in dict.fromkeys(declared) if region not in left]
+
+
+def regions_that_have_left(views: Sequence[NodeView]) -> set[str]:
+    return {region for view in views if view.status for region in view.status.left_regions}
+
+
+def absent_regions(views: Sequence[NodeView]) -> list[str]:
+    """Return the views' regions that have left, or that a ready node has never heard of."""
+    known = {
+        region
+        for view in views
+        if (status := view.status) and not status.is_outside
+        for region in (status.region, *status.regions, *status.gone_regions)
+    }
+    is_certain = any(view.state is NodeState.READY for view in views)
+    left = regions_that_have_left(views)
+    regions = dict.fromkeys(view.node.region for view in views)
+    return [region for region in regions if region in left or (is_certain and region not in known)]
 
 
 class RegionReplicationState(msgspec.Struct, frozen=True):
@@ -162,7 +185,7 @@ class RegionReplicationState(msgspec.Struct, frozen=True):
 
 def region_replication_states(views: Sequence[NodeView]) -> list[RegionReplicationState]:
     """Return the replication state from each active region to each other active region."""
-    gone = regions_declared_gone(views)
+    gone = {*regions_declared_gone(views), *absent_regions(views)}
     # By region and node, that node's view of the other regions.
     reports: dict[str, dict[str, Mapping[str, RegionLinkView]]] = {}
     for view in views:

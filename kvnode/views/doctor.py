@@ -33,8 +33,10 @@ from kvnode.views.cluster import (
     NodeState,
     NodeView,
     RegionReplicationState,
+    absent_regions,
     region_replication_states,
     regions_declared_gone,
+    regions_that_have_left,
 )
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.follower import BACKUP_LAG_WARNING_S, least_lagging
@@ -109,6 +111,11 @@ def diagnose(
         owners: The replicas of each partition, by region. May be None if no node is fenced.
         extra_findings: Findings from other sources, to include in the result.
     """
+    if absent := absent_regions(views):
+        extra_findings = [*extra_findings, *_absent_region_findings(absent, views)]
+        views = [view for view in views if view.node.region not in absent]
+        present = tuple(node for node in settings.node if node.region not in absent)
+        settings = replace(settings, node=present)
     members = (view.status for view in views if view.state is not NodeState.NOT_MEMBER)
     # A node with an empty disk reports the file's value until it has its region's layout.
     copies_by_region: Counter[str] = Counter()
@@ -622,7 +629,8 @@ def _blocked_take_findings(
     """Report the regions whose votes the takes of the other regions lack."""
     statuses = [view.status for view in views if view.status]
     without_vote = {*regions_declared_gone(views)}
-    without_vote.update(region for status in statuses for region in status.returning_regions)
+    for status in statuses:
+        without_vote.update(status.returning_regions, status.left_regions)
     serving = {view.node.region for view in views if view.state is NodeState.READY}
     # Each side of a partition blocks the other, but only one of them may be declared gone.
     cut = [
@@ -641,6 +649,14 @@ def _blocked_take_findings(
             yield make_finding(
                 "region-blocks-takes", f"region {region}", region=region, others=names
             )
+
+
+def _absent_region_findings(absent: Sequence[str], views: Sequence[NodeView]) -> Iterator[Finding]:
+    left = regions_that_have_left(views)
+    for region in absent:
+        nodes = [view.node for view in views if view.node.region == region]
+        code: FindingCode = "region-left" if region in left else "region-outside"
+        yield make_finding(code, f"region {region}", names=[node.id for node in nodes])
 
 
 def _gone_region_findings(

@@ -7,6 +7,8 @@ Rules
    registered in the cluster comes first, then the file's, and last the one that a peer uses.
 3. A node of the file has departed only if a ready node reports a changed layout without it. A
    founder on an empty disk reports the first layout, which proves nothing about later nodes.
+4. The nodes of an *absent* region count as departed even if they respond, because nothing that they
+   are told reaches the cluster. Such a region has left, or is unknown to a ready node.
 """
 
 from collections import Counter, defaultdict
@@ -48,12 +50,23 @@ class Roster(msgspec.Struct, frozen=True):
 
     #: With their current addresses. The file's nodes come first, in the file's order.
     nodes: tuple[NodeSettings, ...]
-    #: The file's nodes that are neither members nor staged to join, and did not respond.
+    #: The file's nodes that are neither members nor staged to join and did not respond, and those
+    #: of absent regions.
     departed: frozenset[str] = frozenset()
     #: The nodes whose address was registered in the cluster.
     registered: frozenset[str] = frozenset()
     staged: frozenset[str] = frozenset()
     gone_regions: tuple[str, ...] = ()
+    #: The regions that have left, and those of the file that have yet to be added.
+    absent_regions: frozenset[str] = frozenset()
+    #: As in ``ClusterView``.
+    listed_regions: frozenset[str] = frozenset()
+
+    @property
+    def regions(self) -> tuple[str, ...]:
+        """The regions that belong to the cluster, including those that are declared gone."""
+        names = dict.fromkeys(node.region for node in self.nodes)
+        return tuple(name for name in names if name not in self.absent_regions)
 
     @property
     def current(self) -> list[NodeSettings]:
@@ -65,10 +78,14 @@ def build_roster(in_file: Sequence[NodeSettings], views: Sequence[ClusterView]) 
     """Combine a file's nodes with the views that were fetched from their addresses."""
     views = sorted(views, key=lambda view: not view.ready)
     ready = [view for view in views if view.ready]
-    gone = tuple(dict.fromkeys(region for view in views for region in view.gone_regions))
+    layouts, filed = _newest_layouts(views), {node.region for node in in_file}
+    absent = {region for view in views for region in view.left_regions}
+    absent |= filed - layouts.keys() if ready else set()
+    declared = dict.fromkeys(region for view in views for region in view.gone_regions)
+    gone = tuple(region for region in declared if region not in absent)
+    listed = {region for view in views for region in view.listed_regions} - absent
     # `stele forget` removes a lost region from the file, but its layout stays on the nodes.
-    forgotten = set(gone) - {node.region for node in in_file}
-    layouts = _newest_layouts(views)
+    forgotten = absent | (set(gone) - filed - listed)
     staged = dict.fromkeys(name for view in views for name in view.staged)
     current = (
         dict.fromkeys(
@@ -95,14 +112,17 @@ def build_roster(in_file: Sequence[NodeSettings], views: Sequence[ClusterView]) 
                 ops_port=at.ops_port,
             )
     changed = {region for region, layout in _newest_layouts(ready).items() if layout.epoch > 1}
+    departed = frozenset(node.id for node in in_file if node.region in changed).difference(
+        current, (view.node for view in views)
+    )
     return Roster(
         tuple(nodes.values()),
-        frozenset(node.id for node in in_file if node.region in changed).difference(
-            current, (view.node for view in views)
-        ),
+        departed.union(node.id for node in in_file if node.region in absent),
         frozenset(registered),
         frozenset(staged),
         gone,
+        frozenset(absent),
+        frozenset(listed),
     )
 
 

@@ -307,8 +307,8 @@ class RegionsView(msgspec.Struct):
     left_regions: list[str] = []
     #: On the first member of a retiring region, what each node has yet to do in this stage.
     retirement_waits: dict[str, str] = {}
-    #: The node that can add a region; empty if no region serves.
-    initiator: str = ""
+    #: The node that can add a region; empty if no region serves, and None in release 0.9.
+    initiator: str | None = None
 
 
 class BlockedPurgeView(msgspec.Struct):

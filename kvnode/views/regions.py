@@ -29,3 +29,5 @@ class NewRegion(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     nodes: Annotated[tuple[NodeSettings, ...], Meta(min_length=1, max_length=NODES_MAX)]
     copies: Annotated[int, Meta(ge=1, le=COPIES_MAX)]
+    #: Whether to run only the checks that need no new node, and add nothing.
+    dry_run: bool = False

@@ -61,10 +61,11 @@ class RegionAddition(ServiceBase):
         """
         if not self._is_added(new):
             self._check(new)
-            await self._require_waiting_nodes(new.nodes)
+            if not new.dry_run:
+                await self._require_waiting_nodes(new.nodes)
             await self._upgrade.require_support_of(CHANGED_REGIONS_FORMAT, "adding a region")
         # The same request may have arrived twice.
-        if not self._is_added(new):
+        if not (new.dry_run or self._is_added(new)):
             self._check(new)
             placement = self._settings.initial_placement
             layout = build_added_layout(new.nodes, self._rings.partitions, new.copies, placement)
@@ -104,7 +105,8 @@ class RegionAddition(ServiceBase):
             raise AdminRequestRefused(f"a cluster can have at most {REGIONS_MAX} regions")
         if len(self._rings.nodes) + len(new.nodes) > NODES_MAX:
             raise AdminRequestRefused(f"a cluster can have at most {NODES_MAX} nodes")
-        for node in new.nodes:
+        # A single node listens on loopback until its first peers run.
+        for node in () if new.dry_run else new.nodes:
             check_new_node(node, self._context.node_settings, self._rings)
 
     def _check_shape(self, new: NewRegion) -> None:

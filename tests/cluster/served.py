@@ -17,9 +17,9 @@ _LAST_LINE_OF_BANNER = '"purpose": "demo"}\'\n'
 class Served:
     """The directory ``root/var``, and the process that serves it."""
 
-    def __init__(self, root, settings=PATIENT):
+    def __init__(self, root, settings=PATIENT, regions=1):
         self.root, self.process = root, None
-        self.port_base, self._claims = claim_ports(1)
+        self.port_base, self._claims = claim_ports(regions)
         self.port, self.redis_port = self.port_base + 101, self.port_base + 105
         self.url = f"http://127.0.0.1:{self.port}"
         (root / "config.toml").write_text(f"{settings}[edge]\ndrain_s = 0.1\n")

@@ -8,15 +8,12 @@ import re
 import shutil
 import signal
 import socket
-import ssl
-import subprocess
 import sys
 import time
 from contextlib import closing
 from functools import partial
 
 import pytest
-import stele
 
 from cluster.admin import api, jobs
 from cluster.admin.cluster import Cluster
@@ -30,72 +27,13 @@ from kvnode.security.authority import certificate_hosts, expires_at_s
 from kvnode.views import routes
 from scripts.stage.certificates import backdate
 from scripts.stage.cluster import wait_until
-from tests.cluster.served import WITHIN_S, Served
+from tests.cluster.first_host import HOST, NEW_HOST, SAVED, SERVE, Site
+from tests.cluster.served import WITHIN_S
 from tests.support.clusters import typed
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("growth")]
 
-HOST, NEW_HOST = "127.0.1.1", "127.0.1.9"
 ADD = ("add", f"a1={HOST}", f"a2={HOST}", f"a3={HOST}")
-SERVE = ("--secure", "--no-token", "--backup", "backup", "--allow-same-disk")
-SAVED = ("--backup-key", "recovery.key", "--ca-key", "ca.key")
-#: Each phase of a rebalancing outlasts the request timeout.
-QUICK = """
-[http]
-request_timeout_ms = 2000
-[replication]
-partitions = 8
-[gossip]
-interval_s = 0.2
-[storage]
-ballast_bytes = 0
-"""
-
-
-class Site(Served):
-    """The first host with its application, and the new hosts."""
-
-    def __init__(self, root):
-        super().__init__(root, QUICK)
-        self.var, self.peers = ClusterDirectory(root / "var"), {}
-
-    def start_peer(self, name):
-        file = self.root / f"{name}.stele"
-        if not file.exists():
-            shutil.copy(self.var.node_file(name), file)
-        command = [sys.executable, "-m", "cluster", "run", file, "--directory", self.root / name]
-        with (self.root / f"{name}.log").open("ab") as log:
-            self.peers[name] = subprocess.Popen(command, stdout=log, stderr=log)
-
-    def kill_peer(self, name):
-        self.peers[name].kill()
-        self.peers.pop(name).wait()
-
-    def client(self):
-        """Connect as the application did before the growth."""
-        url = f"https://127.0.0.1:{self.port}"
-        return stele.Client(
-            url, token=self.token, ca=str(self.root / "ca.crt"), deadline_s=WITHIN_S
-        )
-
-    def layout(self):
-        return jobs.fetch_current_layout(Cluster(self.var), "a").own_region_layout
-
-    def certificate(self, name):
-        node = Cluster(self.var).node_named(name)
-        return ssl.get_server_certificate((node.host, node.ops_port), timeout=WITHIN_S)
-
-    def wait_until_healthy(self):
-        def is_healthy():
-            code, out, _ = typed(["status", "-o", "json"], self.root)
-            return code == 0 and json.loads(out)["followed_backup"]["lag_s"] < 10
-
-        wait_until(is_healthy, WITHIN_S)
-
-    def close(self):
-        for name in [*self.peers]:
-            self.kill_peer(name)
-        super().close()
 
 
 def is_listening(port):

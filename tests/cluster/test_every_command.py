@@ -45,6 +45,7 @@ ARGUMENTS = {
     "node-keys retire": f"../node-keys {NodeKey(bytes(32)).name}",
     "region back": "b",
     "region gone": "b --yes",
+    "region retire": "b --yes",
     "repair": "--no-wait",
     "replace": "a2 --in-place",
     "restart": "--all",
@@ -66,7 +67,7 @@ GENERATORS = {"edge config", "prometheus targets"}
 #: The requests that would change the shared cluster for later tests.
 LASTING = {
     *(routes.DRAIN, routes.LEAVE, routes.REPLACE, routes.RESTART, routes.TRUST),
-    *(routes.STAGE_LAYOUT, routes.REGION_GONE, routes.REGION_BACK),
+    *(routes.STAGE_LAYOUT, routes.REGION_GONE, routes.REGION_BACK, routes.RETIRE_REGION),
     *(routes.RENEW_CERTIFICATE, routes.UPDATE_CREDENTIALS),
 }
 

@@ -24,6 +24,7 @@ from scripts.bench.growth import measure_growth
 from scripts.bench.kinds import DEFAULT_CLUSTER, KINDS, Kind, with_baselines
 from scripts.bench.large import measure_large
 from scripts.bench.latency import measure_latency
+from scripts.bench.new_region import measure_new_region
 from scripts.bench.node_loss import measure_node_loss
 from scripts.bench.operations import measure_operations
 from scripts.bench.peers import table as peers
@@ -74,6 +75,7 @@ _DEFAULT_TABLES: Final = ("default", "requests", "operations")
 _Measure = Callable[[Path, int | None], Coroutine[Any, Any, Table | list[Table]]]
 _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "regions": measure_regions,
+    "new-region": measure_new_region,
     "sessions": partial(measure_regions, behind=False),
     "repair": measure_repair,
     "subjects": measure_subjects,

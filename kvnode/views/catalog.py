@@ -220,9 +220,10 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                     "keep all nodes of its region up and wait: the region serves once it has "
                     "everything, and no other region waits for it"
                 ),
-                "retire": (
-                    "keep all nodes of all regions up and wait: repeating `stele region retire` "
-                    "shows what is left, and `stele region back` cancels the retirement"
+                "retire": lambda v: (
+                    "keep all nodes of all regions up and wait: `stele region retire --yes "
+                    f"{format_values(v['region'])}` shows what is left, and `stele region back "
+                    f"{format_values(v['region'])}` cancels the retirement"
                 ),
                 "return": (
                     "start all nodes of its region and wait: the region serves again once it is "
@@ -1531,7 +1532,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.WARNING,
             symptom="is in the cluster file, but has not been added to the cluster",
             advice=lambda v: (
-                "repeat the `stele add` that created it, or stop its nodes and remove them with "
+                "repeat the command that was to add it, or stop its nodes and remove them with "
                 f"`stele forget {format_command_arguments(v['names'])}`"
             ),
             cause="`stele add` was interrupted, or ran with `--no-wait`.",

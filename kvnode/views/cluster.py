@@ -93,7 +93,12 @@ def node_view_from_status(
         trouble = make_finding("backup-wait", node.id)
     elif kind := _name_change_of_region(status):
         trouble = make_finding(
-            "not-ready", node.id, severity=Severity.WARNING, reasons=status.reasons, kind=kind
+            "not-ready",
+            node.id,
+            severity=Severity.WARNING,
+            reasons=status.reasons,
+            kind=kind,
+            region=node.region,
         )
     elif len(status.reasons) == 1 and status.reasons[0].startswith(CATCHING_UP_REASON):
         trouble = make_finding(

@@ -37,6 +37,7 @@ from tests.simulation.ablations import (
     predecessors,
     read_errors,
     receipts,
+    region_changes,
     regions,
     repeatable_takes,
     repeats,
@@ -56,7 +57,7 @@ from tests.simulation.ablations import (
 
 #: The modules that register ablations when they are imported.
 REGISTERED = (
-    backed_up,
+    *(backed_up, region_changes),
     *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),

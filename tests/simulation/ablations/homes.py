@@ -6,10 +6,9 @@ from kvnode.coordinator import coordinator, fast_take, homes, take
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.fast_take import FastTakes, _Batch
 from kvnode.coordinator.take import _TakeAttempt
-from kvnode.services.regions import gone_region_tracker
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.readmission import Readmission
-from kvnode.state.region_states import RegionStates, ReturnStage
+from kvnode.state.region_states import RegionStates, ReturnStage, return_counter_name
 from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
 
 tests = collect_tests("tests/simulation/test_homes.py")
@@ -137,8 +136,15 @@ def put_after_take_at_home_is_lost_in_random_histories(patch):
 @ablation("too few replicas|can be reached", _RETURN)
 def returning_region_votes_at_once(patch):
     """The other regions need a region as soon as it is declared back."""
-    first, last = gone_region_tracker.first_return_counter, ReturnStage.SERVING
-    patch.setattr(gone_region_tracker, "first_return_counter", lambda state: first(state) + last)
+    original = RegionStates.counters_that_declare
+
+    def counters_that_declare(self, region, *, gone):
+        counters = original(self, region, gone=gone)
+        if not gone:
+            counters[return_counter_name(region)] += ReturnStage.SERVING
+        return counters
+
+    patch.setattr(RegionStates, "counters_that_declare", counters_that_declare)
 
 
 @instead(Readmission, "_is_rebuilt", "too few replicas|majority in every region", _RETURN)

@@ -230,8 +230,9 @@ def pairs(nodes, said):
     """Return the region pairs for these node reports. A node without a report is unresponsive."""
     views = []
     for region, node in [(region, node) for region, its in nodes.items() for node in its]:
-        status = Fake(regions=said[node], gone_regions=[]) if node in said else None
-        views.append(Fake(node=Fake(id=node, region=region), status=status))
+        fields = {"region": region, "is_outside": False, "gone_regions": [], "left_regions": []}
+        status = Fake(regions=said[node], **fields) if node in said else None
+        views.append(Fake(node=Fake(id=node, region=region), status=status, state=None))
     return region_replication_states(views)
 
 

@@ -78,13 +78,16 @@ auth:
 names: []
 
 # For a multi-region cluster, install one release per region. All need the same regions, config and
-# existingSecret. Regions cannot be added later.
+# identity (existingSecret).
 #   region: eu
 #   regions:
 #     eu: {namespace: stele-eu}
 #     us: {namespace: stele-us, host: "stele-{n}.us.example.com"}
+#     ap: {namespace: stele-ap, added: true}
 # Set a region's `name` if its object name prefix differs from this release's. Set its `host` if it
 # runs in another Kubernetes cluster: the DNS name of its pods, with {n} for the pod's number.
+# Set `added`, and keep it, for a region that joins a running cluster (docs/reference/chart.md).
+# A release that was installed without `region` keeps it empty, and is the region `a` in `regions`.
 region: ""
 regions: {}
 

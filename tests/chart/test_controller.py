@@ -22,6 +22,7 @@ from deploy.helm.stele_chart.plan import (
     next_step,
     zone_for,
 )
+from deploy.helm.stele_chart.regions import Peers, RegionStates
 from deploy.helm.stele_chart.release import Release
 from deploy.helm.stele_chart.rotation import Stage
 from deploy.helm.stele_chart.settings import backup_requirement_change
@@ -305,10 +306,29 @@ def test_pending_restore_lets_a_rotation_go_first():
     assert step_for(state=state) == Step(Action.RESTORE)
 
 
-def test_regions_can_be_removed_but_not_added():
-    assert step_for(regions=frozenset("ab")) == Step(Action.FORGET_REGION, detail="b")
-    with pytest.raises(Blocked, match="Region b cannot be added"):
-        step_for(values={"region": "a", "regions": {"a": "a{n}", "b": "b{n}"}})
+def test_region_is_forgotten_only_once_it_has_left_or_is_gone():
+    both, forget = frozenset("ab"), Step(Action.FORGET_REGION, detail="b")
+    assert step_for(regions=both) == forget
+    layout = replace(Model(3).layout(), regions=both)
+    assert step_for(regions=both, layout=layout, region_states=RegionStates(gone={"b"})) == forget
+    with pytest.raises(Blocked, match="still belongs to the cluster"):
+        step_for(regions=both, layout=layout)
+
+
+def test_values_may_name_a_new_region_only_as_added():
+    values = {"region": "a", "regions": {"a": "a{n}", "b": "b{n}"}}
+    assert step_for(values=values | {"added_regions": ["b"]}).action is Action.DONE
+    with pytest.raises(Blocked, match=r"set regions\.b\.added=true"):
+        step_for(values=values)
+    with pytest.raises(Blocked, match=r"Remove regions\.a\.added"):
+        step_for(values=values | {"added_regions": ["a", "b"]})
+
+
+def test_added_region_on_empty_volumes_waits_for_its_peers_instead_of_being_added_again():
+    values = {"region": "b", "regions": {"a": "a{n}", "b": "b{n}"}, "added_regions": ["b"]}
+    files = {"regions": frozenset("ab"), "added_regions": frozenset("b")}
+    layout, peers = replace(Model(3).layout(), members={}), Peers({"a": ["a-0"], "b": ["b-0"]})
+    assert step_for(values=values, layout=layout, peers=peers, **files).action is Action.WAIT
 
 
 def test_controller_issues_a_missing_node_file():

@@ -94,8 +94,8 @@ def test_generated_backup_key_is_stored_only_in_a_secret_that_the_operator_saves
     places = [parse_host_spec(RELEASE.place(n, "z")) for n in range(3)]
     create_cluster_directory(tmp_path / "docs", *plan_secure_cluster("ab" * 16, places), "cd" * 32)
     files = {path.name: path.read_text() for path in (tmp_path / "docs").iterdir()}
-    store = MagicMock(published_id=lambda: "")
-    store.identity.return_value = None if supplied is None else ("ab" * 16, supplied)
+    store = MagicMock(published_id=lambda: "", published_operator=dict)
+    store.identity.return_value = None if supplied is None else ("ab" * 16, files | supplied)
     created = files | {"backup.key": "generated"}
     monkeypatch.setattr(cli, "create", lambda *given: created | (given[-1] or {}))
     monkeypatch.setattr(controller, "Store", lambda *_: store)

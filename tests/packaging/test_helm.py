@@ -49,6 +49,8 @@ ADDED = (
     *("livenessProbe.timeoutSeconds=9", "upgrade.finalizeFormat=5"),
     *("restore.inPlace=true", "restore.receiptsSecret=erased", "nodeKeys.secret=own-keys"),
 )
+#: The values with which a release that was installed without regions gains one.
+GAINED = ("regions.a.namespace=prod", "regions.us.namespace=us", "regions.us.added=true")
 ACCOUNTS = {"docs-node", "docs-members", "docs-backup"}
 
 
@@ -326,6 +328,8 @@ def test_regions_of_one_cluster_share_their_prometheus_label():
     assert label() == "prod/docs"
     regions = ("regions.eu.namespace=first", "regions.us.namespace=prod")
     assert label("existingSecret=identity", "region=us", *regions) == "first/docs"
+    later = (*regions, "regions.eu.added=true")
+    assert label("existingSecret=identity", "region=us", *later) == "prod/docs"
 
 
 def test_failed_backup_keeps_its_pod_and_a_stuck_one_does_not_block_the_next():
@@ -416,6 +420,9 @@ def test_helm_lint_passes():
         ([*ADDED, "backup.url=s3://b/old/"], "another cluster's backup"),
         ([*ADDED, "regions.eu.namespace=elsewhere"], "describes another release"),
         ([*ADDED, "existingSecret="], "must share one identity"),
+        ([*ADDED, "regions.eu.added=true"], r"remove restore\.from"),
+        ([*GAINED, "regions.us.added=false"], r"set regions\.us\.added=true"),
+        ([*GAINED, "regions.1st.namespace=x", "regions.1st.added=true"], "with a letter"),
     ],
 )
 def test_invalid_values_are_rejected(values, message):
@@ -429,6 +436,16 @@ def test_controller_parses_the_rendered_values():
     assert release.tables().keys() == {"redis", "tls", "auth", "storage"}
     assert "docs.prod.svc.cluster.local" in release.names
     assert release.finalize_format == 5
+
+
+def test_release_without_regions_gains_one_without_a_restart_or_new_node_ids():
+    before, after = (rendered("networkPolicy.enabled=true", *more) for more in ((), GAINED))
+    assert before["StatefulSet", "docs"]["spec"] == after["StatefulSet", "docs"]["spec"]
+    peers = after["NetworkPolicy", "docs"]["spec"]["ingress"][0]["from"]
+    assert peers[-1]["namespaceSelector"]["matchLabels"] == {"kubernetes.io/metadata.name": "us"}
+    release = controller_release(after)
+    assert (release.founders, release.added_regions) == (["a"], ["us"])
+    assert release.place(1, "z") == f"{controller_release(before).place(1, 'z')},region=a"
 
 
 def test_scaling_changes_the_replica_count_but_not_the_pod_template():

@@ -7,6 +7,7 @@ Decisions, without IO:
     settings.py    merging the `config` value into cluster files
     packing.py     fitting the node files into a Secret
     rotation.py    how a rotation of the credentials continues
+    regions.py     which regions the files list, as founders or as added
     state.py       the cluster's files and the controller's state, as kept in a Secret
     plan.py        the controller's next step, and when a terminating node may stop
     tokens.py      which application tokens to issue and revoke

@@ -19,6 +19,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from .errors import Blocked, Transient
+from .regions import Peers, RegionStates, check_marks, has_left
 from .release import Release
 from .rotation import Stage, is_forced, next_command
 from .settings import copies_of
@@ -56,7 +57,7 @@ class Layout:
     """The newest layout of the release's region. Nodes are identified by their ordinals."""
 
     epoch: int
-    #: The zone of each member.
+    #: The zone of each member; empty while the nodes of an added region are outside the cluster.
     members: Mapping[int, str]
     stable: bool = True
     leaving: frozenset[int] = frozenset()
@@ -66,6 +67,8 @@ class Layout:
     known_by: frozenset[int] = frozenset()
     #: The replication factor; 0 if the nodes are too old to report it.
     copies: int = 0
+    #: All regions whose layouts the nodes have.
+    regions: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -92,6 +95,15 @@ class Observed:
     #: The stage of the credentials, and the replication factor, in the cluster's files.
     stage: Stage = field(default_factory=Stage)
     founding_copies: int = 3
+    #: Those of `regions` that the files list as added.
+    added_regions: frozenset[str] = frozenset()
+    region_states: RegionStates = field(default_factory=RegionStates)
+    #: While the nodes are outside: what another region reports, or why none does.
+    peers: Peers | str = ""
+
+    def is_in_cluster(self, region: str) -> bool:
+        """Return whether the release's nodes respond, and are neither outside nor retired."""
+        return bool(self.layout and self.layout.members) and region not in self.region_states.left
 
 
 class Action(StrEnum):
@@ -108,6 +120,8 @@ class Action(StrEnum):
     DRAIN = "drain"
     DELETE_CLAIM = "delete the claim of"
     FORGET = "forget"
+    ADD_REGION = "request the addition of region"
+    LIST_REGION = "list the nodes of region"
     FORGET_REGION = "forget region"
     ACCEPT = "accept the settings"
     RENEW = "renew the certificates"
@@ -124,8 +138,8 @@ class Step(NamedTuple):
     action: Action
     #: The ordinals that the step applies to. For SCALE, all ordinals that should have a pod.
     nodes: tuple[int, ...] = ()
-    #: For WAIT, what is awaited. For FORGET_REGION, the region. For ROTATE, the subcommand. For
-    #: RAISE_COPIES and RECORD_COPIES, the number.
+    #: For WAIT, what is awaited. For an action on a region, its name. For ROTATE, the subcommand.
+    #: For RAISE_COPIES and RECORD_COPIES, the number.
     detail: str = ""
 
 
@@ -149,13 +163,15 @@ def next_step(release: Release, seen: Observed) -> Step:  # noqa: PLR0911 (a lis
                 "lets it reach port 10000, and that the cluster's Secret is the current one."
             )
         return _wait("a node to respond")
+    if step := _own_region_step(release, seen, seen.layout):
+        return step
     if unstamped := tuple(n for n in sorted(members) if seen.claims.get(n) == ""):
         return Step(Action.STAMP, unstamped)
     command = next_command(release, seen.stage, seen.state.confirmed_stage)
     if is_forced(release, seen.stage, command) and seen.files >= members.keys():
         return Step(Action.ROTATE, detail=command)
     return (
-        _region_step(release, seen)
+        _other_regions_step(release, seen, seen.layout)
         or _membership_step(release, seen, seen.layout)
         or _rollout_step(release, seen)
         or _cleanup_step(release, seen, seen.layout)
@@ -183,14 +199,54 @@ def _when_scheduled(
     )
 
 
-def _region_step(release: Release, seen: Observed) -> Step | None:
-    wanted = set(release.regions or [release.own_region])
-    if added := sorted(wanted - seen.regions):
+def _own_region_step(release: Release, seen: Observed, layout: Layout) -> Step | None:
+    """Return the next step of a region that is outside the cluster, or is leaving it."""
+    own, states = release.own_region, seen.region_states
+    if own in states.left:
+        raise has_left(release)
+    if own in states.retiring:
+        return _wait(f"region {own} to retire")
+    if layout.members:
+        return None
+    check_marks(release, seen.regions - seen.added_regions)
+    nodes = tuple(range(release.nodes))
+    if isinstance(seen.peers, Peers):
+        if own in seen.peers.left:
+            raise has_left(release)
+        if own in seen.peers.members:
+            return _wait(f"the other regions to report that {own} is in the cluster")
+        if seen.files != set(nodes):
+            # `nodes` has changed, and `stele add` works only in a region of the cluster.
+            return _when_scheduled(Action.CREATE, nodes, release, seen)
+    if starting := [n for n in nodes if n in seen.files and n not in layout.known_by]:
+        return _wait(f"{_pod_names(release, starting)} to start")
+    if release.regions.keys() == {own}:
         raise Blocked(
-            f"Region {added[0]} cannot be added to an existing cluster. Remove it from `regions`, "
-            "or restore a backup into new releases that list all regions."
+            f"Region {own} was added, so its empty nodes need another region, but `regions` has "
+            'none. If no region has the data, follow "Restore into a new release" in '
+            "docs/kubernetes.md."
         )
-    removed = sorted(seen.regions - wanted)
+    if isinstance(seen.peers, str):
+        raise Transient(
+            f"region {own} cannot be added, because no other region is ready ({seen.peers}). Check "
+            "that all releases have the same `regions`, and reach each other on ports 9000 and "
+            "10000."
+        )
+    return Step(Action.ADD_REGION, detail=own)
+
+
+def _other_regions_step(release: Release, seen: Observed, layout: Layout) -> Step | None:
+    check_marks(release, seen.regions - seen.added_regions)
+    # The values name a new region before its release is installed, so nothing waits for it.
+    if unlisted := sorted(layout.regions.intersection(release.added_regions) - seen.regions):
+        return Step(Action.LIST_REGION, detail=unlisted[0])
+    removed = sorted(seen.regions - {release.own_region, *release.regions})
+    if active := [name for name in removed if name in layout.regions - seen.region_states.gone]:
+        raise Blocked(
+            f"Region {active[0]} is not in `regions`, but still belongs to the cluster. Put it "
+            f"back, or take it out with {release.stele(f'region retire {active[0]}')}. If it is "
+            f"lost, run {release.stele(f'region gone {active[0]}')}."
+        )
     return Step(Action.FORGET_REGION, detail=removed[0]) if removed else None
 
 
@@ -230,6 +286,9 @@ def _rollout_step(release: Release, seen: Observed) -> Step | None:
     behind = [n for n, pod in pods.items() if n not in updated or not pod.serves]
     if not behind:
         return None
+    if release.own_region in seen.region_states.new:
+        progress = f"{release.stele('status')} shows its progress"
+        return _wait(f"region {release.own_region} to copy the other regions' data ({progress})")
     awaited = f"{_pod_names(release, behind)} to be updated and ready"
     if all(pod.address and not pod.ready for pod in pods.values()):
         # A cluster that is behind its backup stays unready until an operator acts.

@@ -35,9 +35,12 @@ class Release:
     #: The Helm release's name, which chart 0.1.0 used as the name of its Secret.
     instance: str = ""
     nodes: int = 3
+    #: Empty in a release that was installed without regions, even after it has gained some.
     region: str = ""
     #: The host name pattern of each region, with {n} for the ordinal; empty without regions.
     regions: Mapping[str, str] = field(default_factory=dict)
+    #: The regions that the values mark as added to the running cluster.
+    added_regions: Sequence[str] = ()
     #: Additional host names for the nodes' certificates.
     names: Sequence[str] = ()
     tokens: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
@@ -70,6 +73,15 @@ class Release:
     def own_region(self) -> str:
         return self.region or _DEFAULT_REGION
 
+    @property
+    def is_added(self) -> bool:
+        return self.own_region in self.added_regions
+
+    @property
+    def founders(self) -> list[str]:
+        """The regions with which the cluster was created, according to the values."""
+        return sorted({self.own_region, *self.regions}.difference(self.added_regions))
+
     def kubectl(self, words: str) -> str:
         """Format a command for a message, so that it works in any shell that has kubectl."""
         return f"`kubectl --namespace {self.namespace} {words}`"
@@ -92,20 +104,21 @@ class Release:
         return f"{self.name}-token-{application}"
 
     def node_id(self, ordinal: int, region: str = "") -> str:
-        """Return a node's id: its pod's name if Stele accepts that, or REGION-N with regions."""
-        name = f"{region or self.region or self.name}-{ordinal}"
+        """Return a node's id: its pod's name if Stele accepts that, or REGION-N with `region`."""
+        is_own = region in ("", self.own_region)
+        name = f"{(self.region or self.name) if is_own else region}-{ordinal}"
         is_valid = len(name) <= _NAME_LENGTH_MAX and not name.startswith("operator-")
         return name if is_valid else f"node-{ordinal}"
 
     def host(self, ordinal: int, region: str = "") -> str:
         if self.regions:
-            return self.regions[region or self.region].replace("{n}", str(ordinal))
+            return self.regions[region or self.own_region].replace("{n}", str(ordinal))
         return f"{self.pod(ordinal)}.{self.name}-nodes.{self.namespace}.svc"
 
     def place(self, ordinal: int, zone: str, region: str = "") -> str:
         """Describe a node in the syntax of `stele add` and `stele cluster new --node`."""
         place = f"{self.node_id(ordinal, region)}={self.host(ordinal, region)},zone={zone}"
-        return f"{place},region={region or self.region}" if self.regions else place
+        return f"{place},region={region or self.own_region}" if self.regions else place
 
 
 def ordinal_of(name: str) -> int:

@@ -10,14 +10,13 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
-from .admin import Admin, layout_of
+from .admin import NODES_MIN, Admin
 from .errors import Transient
 from .kube import Forbidden, Kubernetes, pod_of
 from .plan import delays_rollout, may_stop
 from .release import Release, ordinal_of
 
 _POLL_S: Final = 2.0
-_NODES_MIN: Final = 3
 #: An unreachable Kubernetes API delays an ordinary restart by this many attempts per check.
 _ATTEMPTS: Final = 3
 
@@ -31,7 +30,7 @@ def replicas_of(kubernetes: Kubernetes, release: Release) -> int:
     if found is None or "deletionTimestamp" in found["metadata"]:
         return 0
     # Deleting a namespace removes its pods first, and its StatefulSet only when they are all gone.
-    if not any(kubernetes.get("pods", release.pod(n)) for n in range(_NODES_MIN)):
+    if not any(kubernetes.get("pods", release.pod(n)) for n in range(NODES_MIN)):
         return 0
     return int(found["spec"]["replicas"])
 
@@ -67,7 +66,7 @@ def wait_for_rebalancing(
             # A rollback makes the pod current again, but cannot cancel its termination.
             if ordinal >= replicas or not (held or _is_outdated(kubernetes, release, ordinal)):
                 return held
-            layout = layout_of([admin.request(ordinal, "GET", "layout")])
+            layout = admin.layout_at(ordinal)
         except Transient as error:
             failures += 1
             print(error, flush=True)

@@ -117,6 +117,11 @@ class Cluster:
         files = _with_settings(self.files, configured(self.operator, tables, previous))
         return replace(self, files=files, state=replace(self.state, accepted=tables))
 
+    def with_operator(self, operator: Tables) -> Cluster:
+        """Return the cluster with this operator file's nodes and settings in all files."""
+        files = {**self.files, OPERATOR_FILE: to_toml(operator)}
+        return replace(self, files=_with_settings(files, operator))
+
     def edited(self, files: Mapping[str, str]) -> Cluster:
         """Return the cluster with the files that a `stele` command wrote, but the same settings.
 

@@ -86,7 +86,7 @@ class Store:
         self.check_not_retired(cluster, name)
         return cluster
 
-    def _published_operator(self) -> Tables:
+    def published_operator(self) -> Tables:
         """Return the operator file that the release's pods mount; empty if they have none."""
         published = data_of(self.read(f"{self._release.name}-nodes"))
         is_own = published.get(OWNER_FILE) == self._release.owner
@@ -94,11 +94,11 @@ class Store:
 
     def published_id(self) -> str:
         """Return the id of the cluster whose files the pods mount; empty if they have none."""
-        return str(self._published_operator().get("cluster_id", ""))
+        return str(self.published_operator().get("cluster_id", ""))
 
     def check_not_retired(self, cluster: Cluster, source: str) -> None:
         """Raise Blocked if the pods have newer credentials than the Secret `source` (rule 3)."""
-        operator = self._published_operator()
+        operator = self.published_operator()
         stage = Stage.of(operator.get("trust", {}))
         if operator.get("cluster_id") == cluster.id and cluster.stage.number < stage.number:
             raise Blocked(
@@ -152,10 +152,12 @@ class Store:
             node["host"].endswith(".svc") and f"{node['id']}.stele" in source.files
             for node in source.operator.get("node", ())
         )
-        if release.existing_secret and has_pods and (owner := foreign_owner(source, release)):
+        is_foreign = release.existing_secret and has_pods and not release.is_added
+        if is_foreign and (owner := foreign_owner(source, release)):
             raise Blocked(
                 f"existingSecret={name} belongs to {owner}. To restore its backup into a separate "
-                f"cluster, set restore.identitySecret={name} instead."
+                f"cluster, set restore.identitySecret={name} instead. To add a region to that "
+                f"cluster, set regions.{release.region or 'NAME'}.added=true."
             )
         if BACKUP_KEY_FILE in data:
             files[BACKUP_KEY_FILE] = data[BACKUP_KEY_FILE]

@@ -2,15 +2,29 @@
 {{- define "stele.validate" -}}
 {{- $v := .Values }}
 {{- if or $v.regions $v.region }}
-{{- $own := get $v.regions ($v.region | default "") }}
+{{- $region := $v.region | default "a" }}
+{{- $own := get $v.regions $region }}
 {{- if not $own }}
-{{- fail (printf "region is %q, but must be one of the keys of regions" ($v.region | default "")) }}
+{{- fail (printf "region is %q, but must be one of the keys of regions; a release that was installed without region keeps it empty, and is listed as a" ($v.region | default "")) }}
 {{- end }}
 {{- if or (ne $own.namespace .Release.Namespace) (ne ($own.name | default (include "stele.fullname" .)) (include "stele.fullname" .)) }}
-{{- fail (printf "regions.%s describes another release than %s in the namespace %s; correct its namespace or name" $v.region (include "stele.fullname" .) .Release.Namespace) }}
+{{- fail (printf "regions.%s describes another release than %s in the namespace %s; correct its namespace or name" $region (include "stele.fullname" .) .Release.Namespace) }}
 {{- end }}
-{{- if not $v.existingSecret }}
-{{- fail "regions needs existingSecret, because all regions must share one identity" }}
+{{- if and $v.region (not $v.existingSecret) }}
+{{- fail "region needs existingSecret, because all regions must share one identity; a release that was installed without region keeps it empty, and is listed as a in regions" }}
+{{- end }}
+{{- if not $v.region }}
+{{- range $name, $settings := $v.regions }}
+{{- if eq (eq $name "a") ($settings.added | default false) }}
+{{- fail (printf "region is empty, so the cluster was created with region a alone; set region, or set regions.%s.added=%t" $name (ne $name "a")) }}
+{{- end }}
+{{- if and (lt $name "a") (not $v.existingSecret) }}
+{{- fail (printf "regions.%s sorts before a, so it would generate the next CA, which a release without existingSecret cannot receive; start its name with a letter" $name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and $own.added $v.restore.from }}
+{{- fail (printf "regions.%s is added, so it gets its data from the other regions; remove restore.from" $region) }}
 {{- end }}
 {{- end }}
 {{- if and $v.existingSecret $v.restore.identitySecret }}
@@ -104,7 +118,11 @@ controller, which is ready only when the empty cluster has all its members and c
 {{- $service := printf "%s.%s.svc" $name .Release.Namespace }}
 {{- $names := list $name (printf "%s.%s" $name .Release.Namespace) $service (printf "%s.%s" $service $v.clusterDomain) }}
 {{- $regions := dict }}
+{{- $added := list }}
 {{- range $region, $settings := $v.regions }}
+{{- if $settings.added }}
+{{- $added = append $added $region }}
+{{- end }}
 {{- $prefix := $settings.name | default $name }}
 {{- $_ := set $regions $region ($settings.host | default (printf "%s-{n}.%s-nodes.%s.svc" $prefix $prefix $settings.namespace)) }}
 {{- end }}
@@ -115,6 +133,7 @@ controller, which is ready only when the empty cluster has all its members and c
   "nodes" (int $v.nodes)
   "region" ($v.region | default "")
   "regions" $regions
+  "added_regions" $added
   "names" (concat $names $v.names (compact (list $v.ingress.host)) | uniq)
   "tokens" $tokens
   "former_tokens" (include "stele.formerTokens" . | fromJsonArray)

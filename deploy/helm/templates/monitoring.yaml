@@ -1,8 +1,14 @@
 {{- $name := include "stele.fullname" . }}
 {{- if .Values.serviceMonitor.enabled }}
-{{- /* The releases of one cluster share a label, which names the release of its first region. */}}
+{{- /* The releases of one cluster share a label, which names the release of its first region. An added region does not change it. */}}
+{{- $founders := dict }}
+{{- range $region, $settings := .Values.regions }}
+{{- if not $settings.added }}
+{{- $_ := set $founders $region $settings }}
+{{- end }}
+{{- end }}
 {{- $first := dict }}
-{{- with .Values.regions }}
+{{- with $founders | default .Values.regions }}
 {{- $first = get . (keys . | sortAlpha | first) }}
 {{- end }}
 {{- $cluster := printf "%s/%s" ($first.namespace | default .Release.Namespace) ($first.name | default $name) }}

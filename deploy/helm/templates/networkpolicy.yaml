@@ -2,7 +2,7 @@
 {{- if $policy.enabled }}
 {{- $own := dict "podSelector" (dict "matchLabels" (include "stele.selector" . | fromYaml)) }}
 {{- $cluster := concat (list $own) ($policy.peers | default list) }}
-{{- range $region, $settings := omit .Values.regions (.Values.region | default "") }}
+{{- range $region, $settings := omit .Values.regions (.Values.region | default "a") }}
 {{- $cluster = append $cluster (dict
   "namespaceSelector" (dict "matchLabels" (dict "kubernetes.io/metadata.name" $settings.namespace))
   "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "stele"))

@@ -9,6 +9,7 @@
     changes.py     scenarios that change a running release's settings and credentials
     monitoring.py  a scenario in which the controller and backups fail
     recovery.py    scenarios with two releases: a restore drill, and regions
+    new_region.py  a scenario that adds a region, and retires the first one
     loss.py        scenarios that lose all volumes or the whole release, and restore it
     advice.py      a scenario that follows the advice of the notes, nodes, Jobs and controller
     followed.py    a scenario in which a cluster falls behind the backup that follows it

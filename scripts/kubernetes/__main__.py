@@ -22,6 +22,7 @@ from scripts.kubernetes import (
     lifecycle,
     loss,
     monitoring,
+    new_region,
     recovery,
 )
 from scripts.kubernetes.release import Setup
@@ -50,6 +51,7 @@ _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "incidents": (incidents.incidents, "s3"),
     "disasters": (disasters.disasters, "s3"),
     "regions": (recovery.regions, ""),
+    "new-region": (new_region.new_region, ""),
     "upgrade": (partial(lifecycle.upgrade, gitops=False), "previous"),
     "upgrade-apply": (partial(lifecycle.upgrade, gitops=True), "previous"),
 }

@@ -250,7 +250,8 @@ async def sealed(cluster):
         return found
 
     await cluster.until_none(problems, _LEVEL_S, _LOOK_S)
-    put_aside = [reason for machine in cluster.nodes.values() for reason in machine.put_aside]
+    machines = *cluster.nodes.values(), *cluster.retired.values()
+    put_aside = [reason for machine in machines for reason in machine.put_aside]
     assert len(put_aside) == cluster.met[PUT_ASIDE], f"I49: databases are lost: {put_aside}"
 
 

@@ -14,7 +14,6 @@ from cluster.commands.options import (
     WaitOption,
 )
 from cluster.commands.wiped import fetch_former_disks
-from cluster.deployment.host_file import FIRST_NODE
 from cluster.errors import CommandError, UsageError
 from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
@@ -66,13 +65,7 @@ def retire(
         cluster.refresh()
     call.report(f"region {region} has left, and the other regions have all that it had")
     unwiped = _wait_for_erased_files(call, region, names)
-    listed = " ".join(names)
-    call.report(f"next, run `stele stop {listed}`, then `stele forget {listed}`")
-    if call.var.site.has_grown and FIRST_NODE in names:
-        call.report(
-            f"that also ends the backup and the renewals on {FIRST_NODE}, so move those first "
-            "(see docs/regions.md)"
-        )
+    call.report(call.var.advice.remedies.for_retired_nodes(names))
     if unwiped:
         call.report(
             f"{format_list(unwiped)} may still hold documents; wipe the disks, and confirm that "

@@ -36,6 +36,11 @@ class Remedies:
         """Return the findings of a whole cluster, with those that this way of running adds."""
         return findings
 
+    def for_retired_nodes(self, names: Sequence[str]) -> str:
+        """Return what remains to be done with the nodes of a region that has left."""
+        listed = " ".join(names)
+        return f"next, run `stele stop {listed}`, then `stele forget {listed}`"
+
     def for_no_old_database(self, root: Path) -> CommandError:
         """Return the error of ``stele recover`` if no database on this machine is recoverable."""
         return CommandError(
@@ -141,6 +146,15 @@ class OfFirstHost(OfHosts):
 
     def __init__(self, database: Path, node_file: Path) -> None:
         self._paths = str(database.absolute()), str(node_file.absolute())
+
+    @override
+    def for_retired_nodes(self, names: Sequence[str]) -> str:
+        if FIRST_NODE not in names:
+            return super().for_retired_nodes(names)
+        return (
+            "this host has the cluster's keys, and still runs the backup and the renewals; before "
+            'you stop it, follow "The first host\'s region" in docs/regions.md'
+        )
 
     @override
     def _how_to_take_back(self) -> str:

@@ -109,8 +109,8 @@ def grow(
         outcome = _add_region(call, specs, per_host, wait=wait)
     if wait:
         call.report(
-            "to act while this host's region is lost, keep a copy of "
-            f"{call.var.credentials.cluster_file} elsewhere"
+            "to act after the loss of this host's region, you need a copy of its keys; see "
+            '"The first host\'s region" in docs/regions.md'
         )
     return outcome
 

@@ -1,5 +1,6 @@
 """What ``stele serve`` does with an empty directory and the followed backup of several nodes."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from cluster.backup.format.manifest import Manifest
@@ -97,10 +98,24 @@ def replace_first_host(
             f"region {replacement.node.region} had no other node, so it is rebuilt from the other "
             "regions, and its waiting secrets are void"
         )
+    elif warning := describe_lost_region(saved.members, running):
+        print_stderr(f"stele: {var.advice.rewrite_text(warning)}")
     if files := [
         path for path in list_referenced_files(replacement.settings) if not exists(Path(path))
     ]:
         print_stderr(f"stele: the node needs {format_list(files)}. Copy that from another host.")
+
+
+def describe_lost_region(members: Sequence[NodeSettings], running: Sequence[NodeSettings]) -> str:
+    """Return a warning if only other regions than the first host's respond, or else ""."""
+    region = next(node.region for node in members if node.id == FIRST_NODE)
+    if any(node.region == region for node in running):
+        return ""
+    return (
+        f"no other node of region {region} responds, so {FIRST_NODE} cannot serve yet. If they are "
+        f"lost too, run `stele region gone {region} --yes` before you replace them, or a secret "
+        "could be taken twice."
+    )
 
 
 def _describe(storage: Storage, running: list[NodeSettings]) -> str:

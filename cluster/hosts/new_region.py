@@ -26,6 +26,7 @@ from cluster.secure.files import ClusterFiles
 from cluster.secure.plan import Host, HostSpec, plan_new_region
 from cluster.terminal import Report
 from kvnode.config.ports import load_balancer_ports
+from kvnode.runtime.paths import exists
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings, is_loopback
 from kvnode.views.formatting import format_list
 from kvnode.views.layout import LayoutView
@@ -80,14 +81,19 @@ def plan(cluster: Cluster, specs: Sequence[HostSpec], per_host: int) -> RegionPl
 
 
 def write_node_files(cluster: Cluster, planned: RegionPlan) -> dict[Path, Host]:
-    """Write the files of the hosts that neither run nor are in the cluster file."""
+    """Write the new hosts' files, and return those of the hosts that do not respond yet."""
     if cluster.file.region_nodes(planned.region):
         return {}
     running = {node.id for node in planned.nodes if is_running(node)}
-    hosts = [host for host in planned.hosts if not running >= {node.id for node in host.nodes}]
-    files = ClusterFiles(cluster.var)
+    files, absent = ClusterFiles(cluster.var), dict[Path, Host]()
     with cluster.var.lock_cluster_files():
-        return {files.write_node_file(planned.settings, host): host for host in hosts}
+        for host in planned.hosts:
+            if not running >= {node.id for node in host.nodes}:
+                absent[files.write_node_file(planned.settings, host)] = host
+            elif not exists(files.node_file_path(host.name)):
+                # Any update of the files removes those of the nodes that are no members yet.
+                files.write_node_file(planned.settings, host)
+    return absent
 
 
 def admit_hosts(cluster: Cluster, planned: RegionPlan, output: Report) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import socket
 import ssl
 import subprocess
 import sys
@@ -29,6 +30,11 @@ interval_s = 0.2
 [storage]
 ballast_bytes = 0
 """
+
+
+def is_listening(host, port):
+    with socket.socket() as probe:
+        return not probe.connect_ex((host, port))
 
 
 class Site(Served):

@@ -27,18 +27,13 @@ from kvnode.security.authority import certificate_hosts, expires_at_s
 from kvnode.views import routes
 from scripts.stage.certificates import backdate
 from scripts.stage.cluster import wait_until
-from tests.cluster.first_host import HOST, NEW_HOST, SAVED, SERVE, Site
+from tests.cluster.first_host import HOST, NEW_HOST, SAVED, SERVE, Site, is_listening
 from tests.cluster.served import WITHIN_S
 from tests.support.clusters import typed
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("growth")]
 
 ADD = ("add", f"a1={HOST}", f"a2={HOST}", f"a3={HOST}")
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return not probe.connect_ex((HOST, port))
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +74,7 @@ def grown(single):
     for name in ("a2", "a3"):
         single.start_peer(name)
     for port in (single.port + 3, single.port + 6):
-        wait_until(partial(is_listening, port), WITHIN_S)
+        wait_until(partial(is_listening, HOST, port), WITHIN_S)
     single.stele(*ADD, "--no-wait")
     assert not single.var.site.has_grown
 

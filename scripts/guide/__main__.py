@@ -1,6 +1,7 @@
 """Follows the guide on stock Debian under a real systemd: ``python -m scripts.guide``.
 
-It needs root, debootstrap, systemd-nspawn, and for the scenario ``s3`` MinIO.
+It needs root, debootstrap, systemd-nspawn, for the scenario ``s3`` MinIO, and for ``regions``
+Debian's package vde2.
 
 Exit codes: 0 all scenarios passed; 1 one has failed; 2 this machine cannot run them.
 """
@@ -18,7 +19,7 @@ from typing import Annotated, Final
 import typer
 
 from scripts.command import run
-from scripts.guide import faults, story, upgrade
+from scripts.guide import distance, faults, regions, story, upgrade
 from scripts.guide.machines import build_image
 from scripts.guide.setting import Setting, Supplies
 from scripts.hosts.deployment import run_on_hosts
@@ -37,6 +38,7 @@ def _follow_guide_with_s3(setting: Setting) -> None:
 _SCENARIOS: Final[Mapping[str, Callable[[Setting], None]]] = {
     "directory": story.follow_guide,
     "s3": _follow_guide_with_s3,
+    "regions": regions.add_region_and_lose_first,
     "rejections": faults.reject_installations,
     "late-disk": faults.attach_disk_late,
     "kills": faults.kill_installations,
@@ -73,6 +75,7 @@ def guide(
         raise typer.BadParameter(f"there is no scenario {min(unknown)}.")
     programs = ["debootstrap", "systemd-nspawn", "ssh-keygen"]
     programs += ["minio", "curl", "openssl"] * ("s3" in names)
+    programs += distance.PROGRAMS * ("regions" in names)
     lacking = (f"{program} is not installed" for program in programs if not shutil.which(program))
     if reason := missing() or next(lacking, ""):
         typer.echo(f"guide: {reason}.", err=True)

@@ -3,19 +3,24 @@
 It finds its token and its CA in the working directory, as shop.token and ca.crt. Each stage checks
 the people of all earlier ones, logs one in, adds two, and erases one of those. The stage ``load``
 instead creates, reads and takes until its input is closed, and counts the calls that fail. An
-erasure must become ``backed_up``, except in the stage ``without backup``.
+erasure must become ``backed_up``, except in the stage ``without backup``. The stage ``remember``
+stores a document of every kind, and ``recall`` checks those and the last load's in another region.
 """
 
 import json
 import select
 import sys
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from docservice.client import Client, Deleted, NotFound, SteleError
+from docservice.client import Client, Deleted, NotFound, SteleError, Unauthorized
 
 _LEDGER: Final = Path("ledger.json")
+_WRITTEN: Final = Path("written.json")
+_REMEMBERED: Final = Path("remembered.json")
 _BACKUP_TIMEOUT_S: Final = 120.0
 _PAUSE_S: Final = 0.05
 
@@ -60,6 +65,7 @@ def _run_load(store: Client) -> None:
         slowest_s = max(slowest_s, time.monotonic() - started_s)
     for document_id, content in written.items():
         assert store.get(document_id).content == content
+    _WRITTEN.write_text(json.dumps(written))
     for secret in waiting:
         assert store.secrets.take(secret.ticket, purpose="login").content == "link"
     print(
@@ -69,6 +75,43 @@ def _run_load(store: Client) -> None:
     sys.exit(bool(failures))
 
 
+def _remember(store: Client) -> None:
+    store.put("first", key="name")
+    expiring = store.get(store.create("expiring", ttl_seconds=86_400).id)
+    store.delete(deleted := store.create("deleted").id)
+    ticket = store.secrets.create("link", purpose="login", ttl_seconds=86_400).ticket
+    _REMEMBERED.write_text(json.dumps([expiring.id, str(expiring.delete_at), deleted, ticket]))
+    print("remember: stored a key, a TTL, a tombstone and a waiting secret")
+
+
+def _recall(store: Client, revoked: Client) -> None:
+    """The region that served ``_remember`` is gone. The operator has raised the size limit."""
+    expiring, delete_at, deleted, ticket = json.loads(_REMEMBERED.read_text())
+    assert store.get(key="name").content == "first"
+    # A put needs a majority in every region that is not gone.
+    store.put("x" * 4096, key="large")
+    assert str(store.get(expiring).delete_at) == delete_at
+    _require_error(Deleted, partial(store.get, deleted))
+    _require_error((Deleted, NotFound), partial(store.secrets.take, ticket, purpose="login"))
+    _require_error(Unauthorized, partial(revoked.get, expiring))
+    written = json.loads(_WRITTEN.read_text())
+    assert {name: store.get(name).content for name in written} == written
+    print(
+        f"recall: the key, the TTL, the tombstone, the setting, the revocation and {len(written)} "
+        "documents hold, and the secret is void"
+    )
+
+
+def _require_error(
+    kind: type[SteleError] | tuple[type[SteleError], ...], call: Callable[[], object]
+) -> None:
+    try:
+        result = call()
+    except kind:
+        return
+    raise AssertionError(f"expected {kind}, but got {result!r}")
+
+
 def main(stage: str, *urls: str) -> None:
     is_secure = urls[0].startswith("https")
     access: dict[str, Any] = {"token": Path("shop.token"), "ca": "ca.crt"} if is_secure else {}
@@ -76,7 +119,13 @@ def main(stage: str, *urls: str) -> None:
         with Client(urls, **access) as store:
             _run_load(store)
     with Client(urls, deadline_s=60, **access) as store:
-        _run_stage(store, stage, has_backup=is_secure and stage != "without backup")
+        if stage == "remember":
+            _remember(store)
+        elif stage == "recall":
+            with Client(urls, **access | {"token": Path("revoked.token")}) as revoked:
+                _recall(store, revoked)
+        else:
+            _run_stage(store, stage, has_backup=is_secure and stage != "without backup")
 
 
 if __name__ == "__main__":

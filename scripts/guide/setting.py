@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from scripts.guide.distance import distant_network
 from scripts.guide.machines import Machine
 from scripts.hosts.network import Network
 from scripts.package import ROOT, run
@@ -90,10 +91,14 @@ class Setting:
             "AWS_EC2_METADATA_DISABLED": "true",
         }
 
-    def new_host(self, name: str, address: str, *saved: str) -> Machine:
+    def add_distant_network(self, round_trip_ms: int) -> Network:
+        """Return a network for ``new_host``, at a distance from the office and all other hosts."""
+        return self._stack.enter_context(distant_network(self._net, self._root, round_trip_ms))
+
+    def new_host(self, name: str, address: str, *saved: str, net: Network | None = None) -> Machine:
         """Boot a bare host, and give its root the installer and some of the saved files."""
         shares = {self._root / "share": str(Path(TARGET).parent)}
-        host = Machine(self._net, self.supplies.image, self._root / name, address, shares)
+        host = Machine(net or self._net, self.supplies.image, self._root / name, address, shares)
         self._stack.callback(host.power_off)
         host.boot()
         # Scenarios start the check themselves. At 04:00 it would fail while their node is down.

@@ -105,11 +105,12 @@ def check_copy_of_data(setting: Setting, host: Machine) -> None:
         expect(text in words and "Found the text" not in words, f"{text}:\n{printed}")
 
 
-def wait_until_healthy(host: Machine) -> None:
+def wait_until_healthy(host: Machine, options: str = "") -> None:
+    doctor = f"stele doctor {options}"
     try:
-        wait_until(lambda: not host.try_run("stele doctor").returncode, _HEALTHY_TIMEOUT_S)
+        wait_until(lambda: not host.try_run(doctor).returncode, _HEALTHY_TIMEOUT_S)
     finally:
-        host.run("stele doctor")
+        host.run(doctor)
 
 
 def check_timers(host: Machine) -> None:

@@ -8,7 +8,7 @@
     its disk is low          x
     its disk is full         (3)           x       x                             x
     its region is returning  x       x     x       x     x                       x
-    its region is closed (4) x       x     x       x     x              x        x
+    its region is closed     x       x     x       x     x              x        x
     its backup may be ahead  x       x     x       x     x              x
     its region is gone                                   x                              x
     it joins or leaves                                                                  x
@@ -20,8 +20,10 @@ create, delete and take, and also stores other regions' records.
 
 (1) Only if the result depends on the time (``kvnode.coordinator.clock_checks``). (2) Rejected just
 before the clock is used; every request that may have waited repeats that check. (3) A full disk
-counts as low from the next disk check on. (4) It is retiring, or has not been added yet. Such a
-node also starts no search for an operator's erasure.
+counts as low from the next disk check on.
+
+A region is closed before it is added, and from a late stage of its retirement. Its nodes also
+start no search for an operator's erasure (SEARCH).
 
 Native reads bypass this table. They need the replica's right to answer alone, which a wrong clock,
 a returning or closed region and a backup that may be ahead all withdraw. An erasure needs a

@@ -165,7 +165,7 @@ class PartitionStates:
             self.is_read_target(partition)
             and self.is_trusted(partition)
             and not self._clock_guard.is_wrong
-            and not self.closed_reason()
+            and not (self.is_region_closed or self.closed_reason())
         )
 
     def may_answer_alone(self, partition: int) -> bool:

@@ -80,7 +80,8 @@ def build_roster(in_file: Sequence[NodeSettings], views: Sequence[ClusterView]) 
     ready = [view for view in views if view.ready]
     layouts, filed = _newest_layouts(views), {node.region for node in in_file}
     absent = {region for view in views for region in view.left_regions}
-    absent |= filed - layouts.keys() if ready else set()
+    if confirmed := {view.node for view in ready}:
+        absent |= filed.difference(layouts, (n.region for n in in_file if n.id in confirmed))
     declared = dict.fromkeys(region for view in views for region in view.gone_regions)
     gone = tuple(region for region in declared if region not in absent)
     listed = {region for view in views for region in view.listed_regions} - absent
@@ -98,7 +99,7 @@ def build_roster(in_file: Sequence[NodeSettings], views: Sequence[ClusterView]) 
     )
     reported = {node.id: node for view in reversed(views) for node in view.nodes}
     registered = _registered_addresses(ready or views)
-    nodes, confirmed = {node.id: node for node in in_file}, {view.node for view in ready}
+    nodes = {node.id: node for node in in_file}
     for name in current:
         if name not in nodes and name in reported:
             nodes[name] = replace(registered.get(name, reported[name]), joins=True)

@@ -25,7 +25,7 @@ class Cluster:
 
     def __init__(self):
         clock, rings = LoopClock(), rings_with({"a": [(A1, A2, A3), (A1, A2)]})
-        self.owners = {node: Owner(clock, 2) for node in NODES}
+        self.owners = {node: Owner(clock, 2, region="a") for node in NODES}
         self.asked = self.owners[A1]
         replica = self.asked.replica
         self.wire = Wire(self.owners)

@@ -52,11 +52,14 @@ CONDITIONS = {
     "its region is returning": Condition(
         f"{_REGIONS}.is_own_region_returning", True, Unavailable, "serves no clients"
     ),
+    "its region is closed": Condition(
+        f"{_REGIONS}.is_own_region_closed", True, Unavailable, ": use another region"
+    ),
     "its backup may be ahead": Condition(
         "context.replica.states.closed_reason", lambda: "behind", Unavailable, "clients (behind)"
     ),
     "its region is gone": Condition(
-        f"{_REGIONS}.state_counters", {"a": 1}, Unavailable, "declared region a gone"
+        f"{_REGIONS}.is_own_region_gone", True, Unavailable, "use another region"
     ),
     "it joins or leaves": Condition(
         "admission.may_coordinate", False, NotActiveMember, "joining or leaving"
@@ -74,7 +77,7 @@ def _clock_needs_no_peers_to_be_wrong(monkeypatch):
 
 def test_table_lists_every_condition_and_kind_of_request():
     assert [*TABLE] == [*CONDITIONS]
-    assert [name for name in vars(admission) if name.isupper()] == KINDS
+    assert {name for name in vars(admission) if name.isupper()} == {*KINDS, "SEARCH"}
 
 
 @pytest.mark.parametrize("count", range(len(CONDITIONS) + 1))

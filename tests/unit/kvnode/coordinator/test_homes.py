@@ -10,18 +10,15 @@ from kvnode.coordinator.voters import RegionVoters
 from kvnode.errors import HomeUnavailable, RejectedByRegion, Unavailable
 from kvnode.model.attributes import Home, StoredAttributes, encode_attributes
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
-from kvnode.state.region_states import is_region_declared_gone
+from kvnode.state.region_states import RegionStates
 from kvnode.topology.ids import id_from_idempotency_key, parse_document_id, secret_id
 
 
 def states_with(counter):
     """Return the states as region a sees them, with a counter for region b."""
-    counters = {"b": counter}
-    return SimpleNamespace(
-        own_region="a",
-        state_counter_of=lambda region: counters.get(region, 0),
-        is_gone=lambda region: is_region_declared_gone(counters.get(region, 0)),
-    )
+    states = RegionStates(SimpleNamespace(put=lambda *_: None), "a", ["b"])
+    states.merge({"b": counter})
+    return states
 
 
 def context_with(counter=0):

@@ -25,6 +25,7 @@ ENTER = {
     "region behind": lambda replica: setattr(replica.states, "regions_ahead", ["b"]),
     "wrong clock": lambda replica: setattr(node_state_of(replica).clock_guard, "is_wrong", True),
     "closed": lambda replica: setattr(replica.states, "closed_reason", lambda: "it is behind"),
+    "region closed": lambda replica: setattr(replica.states, "is_region_closed", True),
     "not read from": lambda replica: setattr(replica.states, "is_read_target", lambda _: False),
     "on probation": lambda replica: replica.states.probation.start(0),
     "without lease": lambda replica: setattr(replica.states, "leased_until_s", [-inf]),

@@ -393,6 +393,7 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     answers = {
         Op.LAYOUT: [[], [None], [0, 0, 0, 0, 0], [[], [foreign], "a", 9, []], good],
         Op.FORMAT: [[], ["6"], [6]],
+        Op.REGIONS: [[], [None], ["a", False, "", ["a"], [], 1]],
         Op.SUMMARY: [[], [b"", None], [b"", 1, "x"], [b"", SystemClock().wall_ms()]],
         Op.ACCESS_PAGE: [[], [None], [[[b"tann"]]], [[revoked]], [[]]],
     }

@@ -19,7 +19,7 @@ from kvnode.storage.database import create_database
 from kvnode.storage.disk import BALLAST_FILE_NAME, DiskGuard, lock_file_inode_and_birth_time
 from kvnode.storage.identity import DatabaseIdentity, begin_incarnation, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, own_incarnation_key
-from kvnode.topology.formats import NEWEST_FORMAT
+from kvnode.topology.formats import SUPPORTED_FORMAT_MAX
 
 UNIT = 4096
 
@@ -233,8 +233,10 @@ def test_node_refuses_to_start_on_a_database_that_has_no_node_identity_record():
 
 def test_newer_disk_format_gives_a_version_error_even_with_unknown_fields():
     """An old build must report the newer format, not fail on the first unknown field."""
-    stored = msgpack.packb([NEWEST_FORMAT + 1, {"more": True}])
-    with pytest.raises(CannotStart, match=f"version {NEWEST_FORMAT + 1}, but .* versions 4 to"):
+    stored = msgpack.packb([SUPPORTED_FORMAT_MAX + 1, {"more": True}])
+    with pytest.raises(
+        CannotStart, match=f"version {SUPPORTED_FORMAT_MAX + 1}, but .* versions 4 to"
+    ):
         decode_identity(stored)
 
 

@@ -196,7 +196,8 @@ def test_invariants_are_relaxed_for_a_region_declared_gone(told, via, monkeypatc
     monkeypatch.setattr(known, "bounds", replace(known.bounds, region_of={"a1": "a", "b1": "b"}))
     given_up = []
     monkeypatch.setattr(known, "is_misled", lambda machine, _: machine[0] in given_up)
-    monkeypatch.setattr(known, "away_between", lambda *_: given_up)
+    for name in ("away_between", "skipped_between"):
+        monkeypatch.setattr(known, name, lambda *_: given_up)
     for one in told.history:
         one.via = via if one.kind is READ else "a1"
     monkeypatch.setitem(known.gone_s, its[READ].document_id, its[DELETE].invoked_s)

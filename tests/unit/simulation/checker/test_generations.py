@@ -119,6 +119,7 @@ def evidence_of(
         listed_conflicts=set(),
         exempt=Exemptions(),
         away_between=lambda *_: [],
+        skipped_between=lambda *_: [],
         atlas=SimpleNamespace(destroyed_since=lambda *_: 0, lost={}),
         is_misled=lambda *_: False,
     )

@@ -227,6 +227,7 @@ async def test_backup_can_confirm_that_a_document_is_absent_without_a_permanentl
     cluster, b1 = Cluster(), NodeId("b1")
     cluster.reading._rings = rings_with({"a": [(A1, A2, A3), (A1, A2)], "b": [(b1,)] * 2})
     cluster.wire.fates[b1] = Fate.DOWN
+    node_state_of(cluster.asked.replica).region_states.set_other_regions(["b"])
     if is_gone:
         node_state_of(cluster.asked.replica).region_states.merge({"b": 1})
     answer = await cluster.reading.handle_decoded_request(RecordsByIdRequest(DOCUMENTS[:1]))

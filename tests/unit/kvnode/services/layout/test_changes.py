@@ -231,7 +231,9 @@ def test_leaving_node_coordinates_writes_until_the_change_completes():
     layouts = LayoutPhaseService(
         context_of(
             A1,
-            node_state=SimpleNamespace(region_states=SimpleNamespace(other_active_regions=[])),
+            node_state=SimpleNamespace(
+                region_states=SimpleNamespace(other_active_regions=[], is_outside=False)
+            ),
             rings=rings,
             http=HttpSettings(request_timeout_ms=1),
             clock=SimpleNamespace(monotonic_s=lambda: 0.0),

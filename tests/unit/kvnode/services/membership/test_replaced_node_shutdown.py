@@ -81,6 +81,9 @@ class Node:
             context_of(
                 NodeId("a1"),
                 node_settings=member("a1", host="10.0.0.1"),
+                node_state=SimpleNamespace(
+                    region_states=SimpleNamespace(is_own_region_closed=False)
+                ),
                 rings=rings_with({"a": [(NodeId("a1" if is_member else "a2"),)]}),
                 transport=SimpleNamespace(
                     peers_with_open_connection=lambda: self.linked, handshake_failures=self.refused

@@ -17,6 +17,7 @@ async def test_subject_has_no_documents_only_if_neither_round_finds_one(rounds):
         _node_state=SimpleNamespace(clock_guard=SimpleNamespace(is_wrong=False)),
         query_all=AsyncMock(side_effect=[{"a1": result} for result in rounds]),
         _unsearched_nodes=dict,
+        _admission=SimpleNamespace(require=lambda _: None),
     )
     search = await ErasureCoordinator.search(coordinator, SearchRequest("", bytes(16), None), 1.0)
     assert search.has_certainly_no_documents == (FOUND not in rounds)

@@ -34,7 +34,7 @@ class Region:
 
     def __init__(self, rate_bytes_per_s=1 << 40):
         self.clock = LoopClock()
-        self.nodes = {node: Owner(self.clock, PARTITIONS) for node in NODES}
+        self.nodes = {node: Owner(self.clock, PARTITIONS, region="a") for node in NODES}
         self.wire = Wire(self.nodes)
         self.replica = self.nodes[A1].replica
         self.began_s = self.clock.monotonic_s()
@@ -313,6 +313,7 @@ async def test_repair_stops_waiting_for_a_peer_once_its_region_is_declared_perma
     """No node may communicate with such peers."""
     region = Region()
     region.rings.region_of[A3] = "b"
+    node_state_of(region.replica).region_states.set_other_regions(["b"])
     region.wire.fates = {A3: Fate.DOWN}
     job = region.service.repair_now()
     await region.run(20.0)

@@ -79,16 +79,15 @@ def _add_region(setting: Setting, first: Machine) -> None:
             command.kill()
             raise
     printed = "".join(lines)
-    print(printed)
     expect(not command.returncode and "stele:" not in printed, f"{add} succeeds:\n{printed}")
     print_raw(f"  region b served {time.monotonic() - started_s:.0f} s after its installation")
 
 
 def _give_up_first_region(setting: Setting, operator: Machine) -> None:
     (commands,) = setting.guide(_PAGE, "Without the first host")
-    print(story.run_without_warnings(operator, commands))
+    story.run_without_warnings(operator, commands)
     printed = operator.run("stele --cluster prod status")
-    expect(FIRST + ":" not in printed, f"only region b is left:\n{printed}")
+    expect(f"{FIRST}:" not in printed, f"only region b is left:\n{printed}")
 
 
 def _set_up_backup_host(host: Machine, operator: Machine) -> None:

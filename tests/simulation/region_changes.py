@@ -16,7 +16,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvnode.admin import actions
-from kvnode.errors import AdminRequestRefused
+from kvnode.errors import AdminRequestRefused, ReadFailed
 from kvnode.topology.rings import build_initial_rings
 from kvnode.views.former_disks import RETIRED
 from kvnode.views.regions import NewRegion
@@ -49,6 +49,9 @@ async def _request(action, machine, *arguments, **options):
         return await action(machine.serving, *arguments, **options)
     except AdminRequestRefused as error:
         return error
+    except ReadFailed as error:
+        # The admin API responds with 503.
+        return AdminRequestRefused(str(error))
 
 
 async def ask(machine, action, *arguments, **options):

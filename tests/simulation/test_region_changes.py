@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager
 from itertools import count
+from random import Random
 
 import pytest
 from msgspec.structs import replace
@@ -10,11 +11,13 @@ from msgspec.structs import replace
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin import actions
 from kvnode.errors import AdminRequestRefused, StoreError
+from kvnode.storage.keys import region_state_key
 from kvnode.topology.formats import CHANGED_REGIONS_FORMAT, NEWEST_FORMAT
 from kvnode.topology.settings import RegionSettings
 from tests.simulation.clients import SAFE
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import level, unready_reasons
+from tests.simulation.read_errors import fail_reads, mend_reads
 from tests.simulation.region_changes import (
     ask,
     disks_after_retirement,
@@ -295,3 +298,16 @@ async def test_retirement_hands_over_what_is_still_queued(cluster):
     assert all(cluster.nodes[name].disk.record_count() for name in _NEW), "left too early"
     switch_off(cluster, "b")
     await cluster.read("a1", queued, read=SAFE)
+
+
+@simulated(GROWING, seeds=1)
+async def test_node_that_cannot_raise_its_format_stores_no_new_region(cluster):
+    """Release 0.9 would otherwise run that database, without the region."""
+    machine = cluster.nodes["b2"]
+    fail_reads(machine.disk, "the tables", "always", Random(1))
+    await ask(cluster.nodes["b1"], actions.add_region, new_region(cluster, "a"))
+    await asyncio.sleep(1.0)
+    assert region_state_key("a") not in machine.disk.values
+    mend_reads(machine.disk)
+    await cluster.restart("b2")
+    await _add(cluster)

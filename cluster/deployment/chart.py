@@ -57,6 +57,13 @@ class OfChart(OfHosts):
         return [*others, make_finding("no-backup", "documents", kind="chart")]
 
     @override
+    def for_retired_nodes(self, names: Sequence[str]) -> str:
+        return (
+            "next, uninstall that region's release, delete its claims and Secrets, and remove the "
+            "region from the value regions of the other releases"
+        )
+
+    @override
     def _for_old_database(self) -> str:
         return ADVICE_FOR_DATABASE_OF_POD
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from cluster.deployment.chart import OfChart
 from cluster.secure.files import create_cluster_directory
 from cluster.secure.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart import cli, controller
@@ -17,6 +18,7 @@ from deploy.helm.stele_chart.release import Release
 from deploy.helm.stele_chart.state import Cluster, State
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.topology.rings import build_initial_rings
+from kvnode.views.chart import HelmRelease
 
 HOSTS = {"a": "docs-{n}.docs-nodes.prod.svc", "us": "docs-{n}.docs-nodes.us.svc"}
 #: A release that was installed with default values, before and after it has gained a region.
@@ -269,6 +271,12 @@ def test_retired_release_asks_to_be_uninstalled(old, nodes):
     with pytest.raises(Blocked, match=r"Region a has left the cluster.* Uninstall"):
         old.reconcile(tokens={"shop": {"allow": ["read"]}})
     assert not nodes.posted
+
+
+def test_retirement_ends_with_the_charts_steps():
+    """Regression: it advised deleting the retired pods, which Kubernetes restarts."""
+    advice = OfChart(HelmRelease("us", "docs")).for_retired_nodes(FIRST_IDS)
+    assert "uninstall that region's release" in advice
 
 
 def test_region_cannot_take_the_ids_of_the_first_releases_nodes(first):

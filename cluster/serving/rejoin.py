@@ -89,32 +89,31 @@ def replace_first_host(
             "service, and run the same command."
         ) from None
     replacement.create_directory(storage.keys.text)
-    print_stderr(
+    lines = (
         f"this host is {FIRST_NODE} now, at {replacement.node.host}; applications keep their "
-        f"tokens and ca.crt. Once the old disk is wiped, run `stele wiped {FIRST_NODE}`"
+        f"tokens and ca.crt. Once the old disk is wiped, run `stele wiped {FIRST_NODE}`",
+        describe_region(replacement.node.region, running, is_lost=replacement.loses_region),
     )
-    if replacement.loses_region:
-        print_stderr(
-            f"region {replacement.node.region} had no other node, so it is rebuilt from the other "
-            "regions, and its waiting secrets are void"
-        )
-    elif warning := describe_lost_region(saved.members, running):
-        print_stderr(f"stele: {var.advice.rewrite_text(warning)}")
+    print_stderr("\n".join(filter(None, lines)))
     if files := [
         path for path in list_referenced_files(replacement.settings) if not exists(Path(path))
     ]:
         print_stderr(f"stele: the node needs {format_list(files)}. Copy that from another host.")
 
 
-def describe_lost_region(members: Sequence[NodeSettings], running: Sequence[NodeSettings]) -> str:
-    """Return a warning if only other regions than the first host's respond, or else ""."""
-    region = next(node.region for node in members if node.id == FIRST_NODE)
+def describe_region(region: str, running: Sequence[NodeSettings], *, is_lost: bool) -> str:
+    """Return what becomes of the first host's region, or "" if a peer there rebuilds the host."""
+    if is_lost:
+        return (
+            f"region {region} had no other node, so it is rebuilt from the other regions, and its "
+            "waiting secrets are void"
+        )
     if any(node.region == region for node in running):
         return ""
     return (
         f"no other node of region {region} responds, so {FIRST_NODE} cannot serve yet. If they are "
         f"lost too, run `stele region gone {region} --yes` before you replace them, or a secret "
-        "could be taken twice."
+        "could be taken twice"
     )
 
 

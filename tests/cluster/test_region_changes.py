@@ -21,7 +21,7 @@ import stele
 from cluster.admin.cluster import Cluster
 from cluster.backup.restore import takeover
 from cluster.local import first_host
-from cluster.serving.rejoin import describe_lost_region
+from cluster.serving.rejoin import describe_region
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from scripts.guide.setting import blocks_of
@@ -332,14 +332,14 @@ def test_a_lost_first_host_is_rebuilt_from_the_other_region(site, monkeypatch):
 
 
 def test_the_replacement_of_a_first_host_warns_if_its_whole_region_may_be_lost():
-    _, a2, b1 = members = [
+    a2, b1 = [
         NodeSettings(
             id=name, region=name[0], zone="z1", host=HOST, http_port=1, rpc_port=2, ops_port=3
         )
-        for name in ("a1", "a2", "b1")
+        for name in ("a2", "b1")
     ]
-    assert "`stele region gone a --yes`" in describe_lost_region(members, [b1])
-    assert not describe_lost_region(members, [a2, b1])
+    assert "`stele region gone a --yes`" in describe_region("a", [b1], is_lost=False)
+    assert not describe_region("a", [a2, b1], is_lost=False)
 
 
 def test_the_first_host_keeps_its_duties_after_its_region_has_retired(site):
@@ -356,7 +356,7 @@ def test_the_first_host_keeps_its_duties_after_its_region_has_retired(site):
     subprocess.run(["bash", "-ec", commands_that_save_keys(site.var)], cwd=site.root, check=True)
     assert site.stop() == 0
     shutil.rmtree(site.var.root)
-    for command in ("forget a1", "backup --unfollow", "backup new --allow-same-disk", "renew"):
+    for command in ("forget a1", "backup --unfollow", "backup ./new --allow-same-disk", "renew"):
         site.stele("--cluster", "prod", *command.split())
     wait_until(lambda: not typed(["--cluster", "prod", "doctor"], site.root)[0], WITHIN_S)
 

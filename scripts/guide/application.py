@@ -122,7 +122,7 @@ def main(stage: str, *urls: str) -> None:
         if stage == "remember":
             _remember(store)
         elif stage == "recall":
-            with Client(urls, **access | {"token": Path("revoked.token")}) as revoked:
+            with Client(urls, token=Path("revoked.token"), ca="ca.crt") as revoked:
                 _recall(store, revoked)
         else:
             _run_stage(store, stage, has_backup=is_secure and stage != "without backup")

@@ -195,7 +195,7 @@ def test_controller_requests_the_addition_and_then_reports_the_rebuild(new, node
     [
         ({"reachable": False}, Transient, r"no other region is ready \(docs-0.* timed out"),
         ({"initiator": None}, Blocked, "run an earlier image"),
-        ({"copies": 5}, Blocked, "keep 5 copies, but `nodes` is 3"),
+        ({"copies": 5}, Blocked, "factor is 5, but `nodes` is 3"),
         ({"left": ["us"]}, Blocked, "name cannot be used again"),
     ],
 )

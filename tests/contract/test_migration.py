@@ -21,10 +21,10 @@ from kvnode.storage.identity import (
 from kvnode.storage.keys import IDENTITY_KEY, record_key
 from kvnode.storage.recovery.replacement import mark_corrupt
 from kvnode.topology.formats import (
-    NEWEST_FORMAT,
     OLDEST_FORMAT,
     OLDEST_SERVED_FORMAT,
     SEALING_FORMAT,
+    SUPPORTED_FORMAT_MAX,
 )
 from kvnode.topology.ids import uuid7
 from kvnode.topology.settings import ClusterSettings
@@ -173,7 +173,7 @@ async def test_database_of_another_node_or_cluster_is_not_migrated(tmp_path, oth
     assert stored_rows(directory) == before
 
 
-@pytest.mark.parametrize("number", [OLDEST_FORMAT - 1, NEWEST_FORMAT + 1])
+@pytest.mark.parametrize("number", [OLDEST_FORMAT - 1, SUPPORTED_FORMAT_MAX + 1])
 async def test_database_of_an_unknown_format_is_rejected_and_left_unchanged(tmp_path, number):
     rows = {IDENTITY_KEY: replace(OWN, format_version=number).encode()}
     create_database(directory := tmp_path / "a1", rows)

@@ -66,6 +66,7 @@ from kvnode.replica.erasure_orders import OrderState
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.replica.outbox import CURSOR_ROW, ENTRY_ROW
+from kvnode.replica.quarantine import _QUARANTINE_ROW_HEADER
 from kvnode.replica.votes import decode_vote
 from kvnode.state.cluster_state import KnownStarts, decode_incarnations
 from kvnode.storage.keys import (
@@ -180,6 +181,8 @@ class DiskWatch:
         self.unread_erasures = set()
         #: The ids of which some disk has quarantined a copy.
         self.quarantined_ids = set()
+        #: By disk and id, the copies that were ever quarantined.
+        self._quarantined = {}
         self.holdings = Holdings()
         #: All documents that ever had a content.
         self.ids_of = {}
@@ -316,7 +319,9 @@ class DiskWatch:
                     conflict = decode_conflict_row(value)
                     self.listed_conflicts.add((conflict.document_id, conflict.lost_created_at_ms))
                 case b"q" if value and len(key) > 1:
-                    self.quarantined_ids.add(document_id_of(key))
+                    self.quarantined_ids.add(document_id := document_id_of(key))
+                    copy = readable(document_id, value[_QUARANTINE_ROW_HEADER.size :])
+                    self._quarantined.setdefault((disk.name, document_id), []).append(copy)
                 case b"f" if value is not None:
                     self._purge_state_changed(disk, key, decode_purge_state(value))
                 # Erasing an entry's content is no new write, and the entry may be in flight.
@@ -559,7 +564,13 @@ class DiskWatch:
                 continue
             partition = partition_of(document_id, self._rings.partitions)
             owners = self._rings.by_region[region].replicas_serving_reads(partition)
-            missing = [owner for owner in owners if not self._has_all(owner, document_id, record)]
+            missing = [
+                owner
+                for owner in owners
+                if not self._has_all(owner, document_id, record)
+                # It has arrived, even if the check of stale copies has discarded it since.
+                and record not in self._quarantined.get((owner, document_id), ())
+            ]
             if 2 * len(missing) >= len(owners):
                 # A document from a region declared gone may be purged before the log says so, and
                 # deleted again.

@@ -118,13 +118,14 @@ class RegionAddition(ServiceBase):
             raise MalformedAdminRequest(f"two nodes have the id {name}; give each its own id")
         # A request's level or a default quorum must be possible in every region.
         copies = max(new.copies, *(layout.copies for layout in self._rings.layouts.values()))
+        needed = format_count(copies, "copy", "copies")
         if count < copies:
             raise AdminRequestRefused(
-                f"a region needs a node for each of the {copies} copies of a document, but region "
+                f"a region keeps {needed} of a document, each on its own node, but region "
                 f"{region} would have {format_count(count, 'node')}; name {copies} or more"
             )
         if new.copies < copies:
-            raise AdminRequestRefused(f"region {region} needs {copies} copies, as the others have")
+            raise AdminRequestRefused(f"region {region} needs {needed}, as the others have")
 
     async def _require_waiting_nodes(self, nodes: Sequence[NodeSettings]) -> None:
         """Raise AdminRequestRefused unless each node runs, and waits for its region (rule 2)."""

@@ -13,6 +13,7 @@ from kvnode.admin import actions
 from kvnode.errors import AdminRequestRefused, StoreError
 from kvnode.storage.keys import region_state_key
 from kvnode.topology.formats import CHANGED_REGIONS_FORMAT, NEWEST_FORMAT
+from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import RegionSettings
 from tests.simulation.clients import SAFE
 from tests.simulation.cluster import settings_of
@@ -311,3 +312,14 @@ async def test_node_that_cannot_raise_its_format_stores_no_new_region(cluster):
     mend_reads(machine.disk)
     await cluster.restart("b2")
     await _add(cluster)
+
+
+@simulated(GROWING, seeds=1)
+async def test_node_keeps_a_listed_founder_that_its_file_lacks(cluster):
+    await _add(cluster)
+    machine = cluster.nodes["a1"]
+    cluster.kill("a1")
+    machine.settings = replace(machine.settings, node=machine.settings.region_nodes("a"))
+    machine.rings = build_initial_rings(machine.settings, "a")
+    await cluster.restart("a1")
+    assert {*machine.serving.rings.layouts} == {"a", "b"}

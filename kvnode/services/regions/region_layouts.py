@@ -10,6 +10,7 @@ Rules
 2. An offer has no effect until the counters arrive. So the layout and the counters are stored in
    one batch, and a node never sees a new region as one that already votes.
 3. A region that has left is removed from the rings, except on its own nodes.
+4. A founder's layout is stored once it is listed, because a later file may lack that region.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -63,8 +64,10 @@ class RegionLayouts(ServiceBase):
             if epochs.get(layout.region, 0) < min(layout.epoch, ADDED_REGION_EPOCH):
                 self._offer(layout, peer)
 
-    def offer_to_all(self, regions: Iterable[str]) -> None:
+    def store_and_offer(self, regions: Iterable[str]) -> None:
+        """Apply rules 1 and 4 to regions that have just been listed."""
         for layout in self._layouts_of(regions):
+            self._node_state.put_layout(layout)
             self._offer(layout, None)
 
     def _layouts_of(self, regions: Iterable[str]) -> list[Layout]:

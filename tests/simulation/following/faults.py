@@ -120,6 +120,7 @@ class Following(Trouble):
         await asyncio.sleep(chance.uniform(*_LOSS_S))
         # A new cluster starts with the first layout, the default node key and healthy key files.
         unfit = {"layouts", "copies", "gone", "returns", "disks", "own_keys", "finalizing"}
+        unfit |= {"adding", "retiring"}
         has_old_disks = chance.random() < 0.6 and not cluster.features & unfit
         erasures = [*self._erasures.pending]
         if cluster.erasers and chance.random() < 0.5:

@@ -179,9 +179,13 @@ async def test_hint_for_an_old_replica_is_sent_to_a_current_one(cluster, killed)
         poll_s=0.01,
     )
     if killed:
+        # The layout becomes durable meanwhile, but no hint may be delivered yet.
+        _cut(cluster, via, *way.stay, way.newcomer)
         await asyncio.sleep(0.01)
         cluster.kill(via)
         assert all(cluster.hints_of(via, way.loses, one) for one in ids)
+        network.heal_all()
+        network.partition([via], [way.loses])
         holder.start()
     await cluster.until_none(lambda: hints(cluster), 30.0)
     network.heal_all()

@@ -176,11 +176,11 @@ async def test_hint_for_an_old_replica_is_sent_to_a_current_one(cluster, killed)
         ),
         120.0,
         lambda: phases(cluster),
-        poll_s=0.01,
+        poll_s=0.001,
     )
     if killed:
         # The layout becomes durable meanwhile, but no hint may be delivered yet.
-        _cut(cluster, via, *way.stay, way.newcomer)
+        network.partition([via], [*way.stay, way.newcomer])
         await asyncio.sleep(0.01)
         cluster.kill(via)
         assert all(cluster.hints_of(via, way.loses, one) for one in ids)

@@ -13,7 +13,8 @@ DOCS = ROOT / "docs"
 
 def test_default_kind_has_every_feature_and_every_pair_of_the_main_ones():
     drawn = [features_of("all", seed) for seed in range(2000)]
-    assert set().union(*drawn) == set(SHARES)
+    # Changes of regions make a history several times as long, so they have their own kind.
+    assert set(SHARES) - set().union(*drawn) == {"adding", "retiring"}
     main = ("keys", "erasures", "backups", "settings", "layouts", "disks", "clocks", "gone")
     for pair in combinations((*main, "failover", "broken_link"), 2):
         assert any(features >= set(pair) for features in drawn), pair

@@ -84,7 +84,7 @@ async def test_node_on_the_previous_release_is_rejected_after_finalizing(cluster
         cluster.nodes["a3"].start()
         await cluster.until(lambda: "a3" in first.handshake_failures, 10.0, "a3 was not refused")
         reason = first.handshake_failures["a3"].reason
-        assert reason.endswith(f"supports only {NEWEST_FORMAT}: upgrade a3")
+        assert reason.endswith(f"supports only {NEXT_FORMAT - 1}: upgrade a3")
         assert not first.connected("a3")
     await cluster.ready()
 
@@ -99,7 +99,7 @@ async def test_node_before_0_9_is_rejected_with_the_remedy_and_learns_no_format(
     """The names cover a node that dials its peers, and one that they dial."""
     old, other = cluster.nodes[name], cluster.nodes["a1" if name != "a1" else "a2"]
     links, informed = other.serving.transport, []
-    adopt = RollingUpgrade._upgrade_cluster_format
+    adopt = RollingUpgrade.raise_format
 
     def note_and_adopt(self, number, *, source):
         informed.append((self._node, source))
@@ -108,7 +108,7 @@ async def test_node_before_0_9_is_rejected_with_the_remedy_and_learns_no_format(
     with pytest.MonkeyPatch.context() as monkeypatch:
         await cluster.lose(name)
         leave_out_features(monkeypatch, name, OLDEST_PEER_FEATURE)
-        monkeypatch.setattr(RollingUpgrade, "_upgrade_cluster_format", note_and_adopt)
+        monkeypatch.setattr(RollingUpgrade, "raise_format", note_and_adopt)
         old.start()
         await asyncio.sleep(10.0)
         rejection = links.handshake_failures[name]

@@ -27,7 +27,7 @@ class Disks:
 
     def __init__(self, antientropy=AntiEntropySettings(interval_s=60)):  # noqa: B008
         clock = LoopClock()
-        self.here, self.there = (Owner(clock, PARTITIONS) for _ in range(2))
+        self.here, self.there = (Owner(clock, PARTITIONS, region="a") for _ in range(2))
         owners = rings_with({"a": [(HERE, THERE)] * PARTITIONS})
         self.wire = Wire({THERE: self.there})
         self.logged = []

@@ -143,7 +143,7 @@ async def test_scrub_corrects_wrong_merkle_digests(disks):
 async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_copy():
     """Other replicas may be down, lack the record, or have a corrupt copy too."""
     clock, ids = LoopClock(), [DocumentId(bytes([number]) * 16) for number in range(2)]
-    nodes = {NodeId(f"a{number}"): Owner(clock, 1) for number in range(1, 7)}
+    nodes = {NodeId(f"a{number}"): Owner(clock, 1, region="a") for number in range(1, 7)}
     here = nodes[HERE]
     for name in ("a1", "a3", "a5", "a6"):
         for one in ids:

@@ -47,7 +47,7 @@ class Disks:
     async def restart(self):
         await self.here.replica.disk.wait_until_durable()
         engine = memory_engine(disk=self.here.disk)
-        self.here.replica = new_replica(engine, self.clock, partitions=PARTITIONS)
+        self.here.replica = new_replica(engine, self.clock, partitions=PARTITIONS, region="a")
         assert self.here.replica.load_from_disk()
         self._start_scrub()
 

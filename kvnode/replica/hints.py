@@ -127,6 +127,8 @@ class Hints:
         #: These wake the services that deliver hints, and that run the repairs for lost hints.
         self.on_first_hint: Callable[[], None] = lambda: None
         self.on_repair_scheduled: Callable[[], None] = lambda: None
+        #: Whether all hints are rejected, because this node erases its files for good.
+        self.is_closed = False
         self._stats_by_target: dict[NodeId, TargetHintStats] = {}
         self.subjects = CopyIndex()
         #: The pending repairs, by (target, partition).
@@ -190,6 +192,9 @@ class Hints:
                 in the module docstring). Pass False if the hint must be stored, for example because
                 this node is about to remove its own copy of the record.
         """
+        if self.is_closed:
+            done(False)
+            return False
         filtered = self.filter_erased(document_id, encoded)
         if filtered is None:
             self._engine.call_when_durable(partial(done, True))

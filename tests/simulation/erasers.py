@@ -29,7 +29,7 @@ from kvnode.errors import StoreError
 from kvnode.model.record import Create
 from kvnode.topology.ids import format_document_id, is_derived_from_key, parse_document_id
 from kvnode.views.erasure_targets import DocumentTarget, SubjectTarget, TenantTarget
-from kvnode.views.former_disks import GONE, LEFT
+from kvnode.views.former_disks import GONE, LEFT, RETIRED
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
 from tests.simulation.checker.receipts import ReceiptWatch
 from tests.simulation.clients import TIMEOUT_S
@@ -309,7 +309,7 @@ class Erasers(Trouble):
 
         async def confirm(node):
             unwiped = [disk for disk in node.former_disks.all() if not disk.wiped_at_s]
-            in_use = {disk.node for disk in unwiped if disk.cause in (LEFT, GONE)}
+            in_use = {disk.node for disk in unwiped if disk.cause in (LEFT, GONE, RETIRED)}
             for name in dict.fromkeys(disk.node for disk in unwiped if disk.node not in in_use):
                 await actions.confirm_wiped(node, name, "")
 

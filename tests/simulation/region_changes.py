@@ -17,6 +17,8 @@ from msgspec.structs import replace
 
 from kvnode.admin import actions
 from kvnode.errors import AdminRequestRefused, ReadFailed
+from kvnode.model.codec import decode_without_verifying
+from kvnode.storage.keys import RECORD_PREFIX
 from kvnode.topology.rings import build_initial_rings
 from kvnode.views.former_disks import RETIRED
 from kvnode.views.regions import NewRegion
@@ -119,6 +121,15 @@ def switch_off(cluster, region):
     cluster.entrances = list(cluster.machines)
     staying = tuple(node for node in cluster.settings.node if node.region != region)
     cluster.settings = replace(cluster.settings, node=staying)
+
+
+def _documents_on(disk):
+    records = (
+        decode_without_verifying(value)
+        for key, value in disk.values.items()
+        if key.startswith(RECORD_PREFIX)
+    )
+    return [record for record in records if record.create]
 
 
 def _use_file(machine, settings):
@@ -246,7 +257,8 @@ class RegionChanges(Trouble):
         for name, disk in reported().items():
             is_replaced = any(name == one for _, one in cluster.watch.replaced_disks)
             if disk.wiped_at_s and not is_replaced:
-                assert not cluster.nodes[name].disk.record_count(), f"I121: {name} keeps records"
+                # An operator's erasure may leave its tombstones there later.
+                assert not _documents_on(cluster.nodes[name].disk), f"I121: {name} keeps documents"
                 cluster.met["retired disk erased"] += 1
 
 

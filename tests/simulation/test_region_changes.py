@@ -323,3 +323,14 @@ async def test_node_keeps_a_listed_founder_that_its_file_lacks(cluster):
     machine.rings = build_initial_rings(machine.settings, "a")
     await cluster.restart("a1")
     assert {*machine.serving.rings.layouts} == {"a", "b"}
+
+
+@simulated(TWO, seeds=1)
+async def test_retired_node_stores_no_hint_for_a_write_that_was_in_flight(cluster):
+    document_id = await secret(cluster, "b1")
+    replica, results = cluster.nodes["b1"].serving.replica, []
+    _, encoded = replica.get(document_id)
+    await _retire(cluster)
+    replica.hints.store_hint("b3", document_id, encoded, results.append)
+    assert (results, replica.hints.stored_count) == ([False], 0)
+    switch_off(cluster, "b")

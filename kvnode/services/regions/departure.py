@@ -9,6 +9,7 @@ Rules
 2. A node that still has a write to ship must have missed the retirement, for example on an old
    disk. It erases nothing, and reports that (``kvnode.services.membership.former_disks``).
 3. The nodes of a region that was declared gone erase nothing either. They may have the only copies.
+4. The node first stops storing records and hints, so that nothing follows its report.
 """
 
 import asyncio
@@ -64,7 +65,9 @@ class RegionDeparture(Departure):
             await self._finish(self._rings.layouts[self._region].epoch, remains)
             return RunOutcome.FINISHED
         if self._partition == 0:
+            # Writes from other regions may still be in flight (rule 4).
             self._fence_all()
+            self._replica.hints.is_closed = True
         if self._remove_records() or self._remove_votes_and_hints():
             await self._disk.wait_until_durable()
             return RunOutcome.BUSY

@@ -434,8 +434,11 @@ class ReceiptWatch:
         """Check the claim that no node has any of these documents (I44)."""
         self.met["erasure found nothing"] += 1
         self._note_unreadable(documents)
-        for _, what, document in self.copies(documents, in_files=False):
-            self._violated("I44", f"{what}, but nothing was found", document, erasure)
+        cluster = self._cluster
+        for name, what, document in self.copies(documents, in_files=False):
+            # A retired node has a former disk, which keeps a receipt incomplete instead (I43).
+            if cluster.nodes[name].region in cluster.rings.layouts:
+                self._violated("I44", f"{what}, but nothing was found", document, erasure)
 
     def unreadable(self, erasure):
         """Check the claim that no read can return any of an erasure's documents (I44)."""

@@ -221,6 +221,7 @@ MANAGEMENT_ROUTES = {
     *(routes.TRUST, routes.RESTART, routes.DRAIN, routes.END_DRAIN, routes.LEAVE, routes.REPLACE),
     *(routes.SET_ADDRESS, routes.CONFIRM_WIPED, routes.STAGE_LAYOUT, routes.PLAN_LAYOUT),
     *(routes.COMMIT_LAYOUT, routes.REVERT_LAYOUT, routes.RAISE_COPIES, routes.REGION_GONE),
+    *(routes.ADD_REGION, routes.RETIRE_REGION, routes.FORGET_REGION),
     *(routes.REGION_BACK, routes.ISSUE_TOKEN, routes.REVOKE_TOKENS, routes.SET_QUOTA),
     *(routes.RENEW_CERTIFICATE, routes.UPDATE_CREDENTIALS, routes.RESTORE_ACCESS),
     *(routes.FOLLOW, routes.UNFOLLOW, routes.FOLLOWER_MARK),

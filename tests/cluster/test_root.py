@@ -70,6 +70,7 @@ ARGUMENTS = {
     "put": ("documents.jsonl",),
     "region back": ("b",),
     "region gone": ("b --yes",),
+    "region retire": ("b --yes",),
     "renew": ("--name store.example",),
     "repair": ("--no-wait",),
     "restart": ("a1",),

@@ -231,7 +231,7 @@ async def test_arbitrary_bytes_get_only_documented_statuses(served, stream, cuts
     }
     assert served.faults == []
     assert statuses <= {
-        100, 200, 201, 204, 304, 400, 404, 405, 406, 410, 413, 415, 417, 422, 501, 505,
+        100, 200, 201, 204, 304, 400, 403, 404, 405, 406, 410, 413, 415, 417, 422, 501, 505,
     }  # fmt: skip
     assert (await served.call("GET", "/")).status == 302
 

@@ -175,7 +175,7 @@ class Hints:
             for target, _ in self.target_nodes_with_stats():
                 self._record_unreadable_hints(target, start, stop)
 
-    def store_hint(
+    def store_hint(  # noqa: PLR0911 (one for each outcome)
         self,
         target: NodeId,
         document_id: bytes,

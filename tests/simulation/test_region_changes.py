@@ -334,3 +334,11 @@ async def test_retired_node_stores_no_hint_for_a_write_that_was_in_flight(cluste
     replica.hints.store_hint("b3", document_id, encoded, results.append)
     assert (results, replica.hints.stored_count) == ([False], 0)
     switch_off(cluster, "b")
+
+
+@simulated(TWO, seeds=1)
+async def test_poll_about_a_region_that_has_just_left_finds_nothing_repaired(cluster):
+    await _retire(cluster)
+    ledger = cluster.nodes["a1"].serving.background.region_repair._ledger
+    assert ledger.poll_repairs_with_region("b", [(0, 0)]).is_repaired == [False]
+    switch_off(cluster, "b")

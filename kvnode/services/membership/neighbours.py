@@ -276,9 +276,10 @@ class NeighbourMonitor(ServiceBase):
         self, connection: Responder[Empty], request_id: int, _: float, request: Silent
     ) -> None:
         region, suspicion_id = request.region, request.suspicion_id
-        if region not in self._rings.by_region:
+        has_left = region in self._rings.by_region.former
+        if not (has_left or region in self._rings.by_region):
             raise ValueError(f"the report is about the unknown region {region!r:.40}")
-        if suspicion_id not in self._recent_suspicion_ids:
+        if not (has_left or suspicion_id in self._recent_suspicion_ids):
             self.probe_all_nodes_in_region(region, suspicion_id)
         connection.reply(request_id, DONE, 0)
 

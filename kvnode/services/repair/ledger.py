@@ -149,13 +149,16 @@ class RepairLedger(ServiceBase):
                 numbered as they start, and only attempts with a higher number count. If the number
                 is None, only future attempts count.
         """
-        if region not in self._rings.by_region:
+        # The caller may have chosen a region just before it left.
+        has_left = region in self._rings.by_region.former
+        if not (has_left or region in self._rings.by_region):
             raise ValueError(f"no such region: {region!r}")
         done = []
         for partition, since in rows:
             check_partition(partition, self._rings.partitions)
             done.append(
-                self._ensure_repaired_with_region(
+                not has_left
+                and self._ensure_repaired_with_region(
                     region, partition, self.latest_attempt_number if since is None else since
                 )
             )

@@ -383,8 +383,8 @@ def _remove_nodes(
 def _give_up_gone_regions(cluster: Cluster, regions: Set[str]) -> None:
     """Make the nodes forget those regions that are declared gone, where a file is not enough."""
     roster = cluster.roster
-    others = [node for node in cluster.nodes if node.region not in roster.gone_regions]
     for region in regions & roster.listed_regions & {*roster.gone_regions}:
+        others = [node for node in cluster.nodes if node.region not in roster.gone_regions]
         cluster.send_to_any(routes.FORGET_REGION(region), others)
 
 

@@ -153,7 +153,7 @@ def absent_regions(views: Sequence[NodeView]) -> list[str]:
         if (status := view.status) and not status.is_outside
         for region in (status.region, *status.regions, *status.gone_regions)
     }
-    is_certain = any(view.state is NodeState.READY for view in views)
+    is_certain = any(view.status and view.state is NodeState.READY for view in views)
     left = regions_that_have_left(views)
     regions = dict.fromkeys(view.node.region for view in views)
     return [region for region in regions if region in left or (is_certain and region not in known)]

@@ -14,7 +14,7 @@ They set free keys and take all documents, so they come last.
 import asyncio
 from contextlib import suppress
 from functools import partial
-from itertools import cycle
+from itertools import batched, cycle
 
 from docservice.operations.keys import redis_quorums
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
@@ -42,6 +42,7 @@ _VERDICT_S = 60.0
 _CRASHES_WHILE_FULL = (0, 1, 2, 5)
 #: The key of erased content is destroyed by then, even on a replica that has missed the request.
 _DESTROYED_S = 30.0
+_CONCURRENT_PROBES_MAX = 100
 
 
 async def probe(cluster):
@@ -64,10 +65,17 @@ async def probe(cluster):
         return await _attempt(cluster, cluster.take(next(vias), document_id))
 
     keys = dict.fromkeys(op.key for op in cluster.history if op.key is not None)
-    await asyncio.gather(*(_insist(cluster, use, key) for key in keys))
+    await _insist_on_all(cluster, use, keys)
     live = [each for each in cluster.watch.commits if Status.ACTIVE in _statuses(cluster, each)]
     documents = [document_id for document_id in live if not is_secret_id(document_id)]
-    await asyncio.gather(*(_insist(cluster, take, document_id) for document_id in documents))
+    await _insist_on_all(cluster, take, documents)
+
+
+async def _insist_on_all(cluster, attempt, subjects):
+    # Clients go on while regions change, and leave more than the nodes can elect within a deadline.
+    is_long = cluster.features & {"adding", "retiring"}
+    for batch in batched(subjects, _CONCURRENT_PROBES_MAX, strict=False) if is_long else [subjects]:
+        await asyncio.gather(*(_insist(cluster, attempt, subject) for subject in batch))
 
 
 async def probation_ended(cluster):

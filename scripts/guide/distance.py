@@ -49,6 +49,7 @@ def distant_network(near: Network, directory: Path, round_trip_ms: int) -> Itera
             subprocess.run(net.on(_GATEWAY, ["sh", "-ec", _BRIDGE_TO_TAP]), check=True)
         start(near.on(_GATEWAY, ["vde_switch", "--hub", "--tap", "tap0", "--sock", hub]))
         wait_until((hub / "ctl").exists)
-        delay = f"{round_trip_ms / 2:g}"
+        # wirefilter may release a packet up to a millisecond early.
+        delay = f"{round_trip_ms / 2 + 1:g}"
         start(far.on(_GATEWAY, ["wirefilter", "-v", f"{hub}:tap://tap0", "-d", delay]))
         yield far

@@ -14,6 +14,7 @@ from cluster.admin.api import NoResponse, RequestRejected
 from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.terminal import Report
+from kvnode.state.region_states import is_region_declared_gone
 from kvnode.topology.settings import NodeSettings, ReplicationSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_list
@@ -57,7 +58,7 @@ def request_addition(cluster: Cluster, nodes: Sequence[NodeSettings], *, dry_run
 
 def request_retirement(cluster: Cluster, region: str) -> None:
     """Start a region's retirement, unless it has started. Raises CommandError."""
-    if region not in fetch_regions(cluster, besides=region).retiring_regions:
+    if region not in _fetch_regions(cluster, besides=region).retiring_regions:
         outcome = f"region {region} keeps serving"
         _require_this_release(cluster, outcome)
         first = jobs.layout_change_initiator(cluster, region)
@@ -83,7 +84,7 @@ def _send(
         raise RequestRejected(f"{outcome}: {str(error).rstrip('.')}.") from error
 
 
-def fetch_regions(cluster: Cluster, *, besides: str) -> RegionsView:
+def _fetch_regions(cluster: Cluster, *, besides: str) -> RegionsView:
     """Ask a node outside a region about the regions. Raises ClusterUnreachable."""
     return cluster.send_to_any(routes.REGIONS(), [n for n in cluster.nodes if n.region != besides])
 
@@ -97,7 +98,7 @@ def follow_retirement(cluster: Cluster, region: str, output: Report) -> None:
     reported, report_at_s = RetirementStage.NONE, time.monotonic() + _REPORT_INTERVAL_S
     advice = "the nodes continue in the background; repeat this command to follow them"
     with translate_keyboard_interrupt(advice), output.console.status("retiring") as line:
-        while region not in (view := fetch_regions(cluster, besides=region)).left_regions:
+        while region not in (view := _fetch_regions(cluster, besides=region)).left_regions:
             if region in view.gone_regions:
                 raise CommandError(f"region {region} was declared gone before it had retired.")
             own = cluster.try_send(first, routes.REGIONS())
@@ -116,6 +117,13 @@ def follow_retirement(cluster: Cluster, region: str, output: Report) -> None:
                 output.report(message)
                 report_at_s = time.monotonic() + _REPORT_INTERVAL_S
             time.sleep(_POLL_INTERVAL_S)
+
+
+def require_handover(cluster: Cluster, region: str) -> None:
+    """Raise CommandError if a region has left only because it was declared gone and forgotten."""
+    states = _fetch_regions(cluster, besides=region).state_version_by_region
+    if is_region_declared_gone(states.get(region, 0)):
+        raise CommandError(f"region {region} was declared gone, so it has handed over nothing.")
 
 
 def _find_first_member(cluster: Cluster, region: str) -> NodeSettings:

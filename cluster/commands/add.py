@@ -28,7 +28,7 @@ def add(
     You do not need to reconfigure or restart the other hosts.
 
     Hosts that all name a new region, as in b1=10.0.1.1,region=b, form that region. It serves once
-    it has copied everything. In a local cluster, its host is 127.0.0.1.
+    it has copied everything. In a local cluster, every host is 127.0.0.1.
 
     The node of `stele serve` grows in place. Once the new hosts respond, it restarts, and each host
     gets a copy of all data, up to three copies. The others reach it at the address of its route to

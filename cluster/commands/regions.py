@@ -48,7 +48,7 @@ def retire(
     """
     cluster = call.cluster
     names = [node.id for node in cluster.roster.nodes if node.region == region]
-    if not (names and region in regions.fetch_regions(cluster, besides="").left_regions):
+    if not (names and region in cluster.send_to_any(routes.REGIONS()).left_regions):
         _region_nodes(cluster, region, "retire")
         if not yes:
             raise CommandError(
@@ -63,6 +63,7 @@ def retire(
             return
         regions.follow_retirement(cluster, region, call)
         cluster.refresh()
+    regions.require_handover(cluster, region)
     call.report(f"region {region} has left, and the other regions have all that it had")
     unwiped = _wait_for_erased_files(call, region, names)
     call.report(call.var.advice.remedies.for_retired_nodes(names))

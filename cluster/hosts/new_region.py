@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from cluster.admin import api, jobs, regions
 from cluster.admin.cluster import Cluster
 from cluster.errors import UsageError, translate_keyboard_interrupt
-from cluster.hosts import members
+from cluster.hosts import growth, members
 from cluster.local import balancer, balancer_settings, launch, processes
 from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
@@ -102,7 +102,7 @@ def admit_hosts(cluster: Cluster, planned: RegionPlan, output: Report) -> None:
         advice = "no region was added; once all its hosts run, repeat this command"
         wait_for_remote_nodes(planned.nodes, advice, output.console, wait_for_membership=False)
         regions.request_addition(cluster, planned.nodes, dry_run=False)
-    with translate_keyboard_interrupt("repeat this command to continue"):
+    with translate_keyboard_interrupt(growth.REPEAT_ADVICE):
         addresses = cluster.var.site.addresses_to_announce(planned.nodes)
         others = [node for node in cluster.nodes if node.region != planned.region]
         members.announce_addresses(cluster, others, addresses)
@@ -126,7 +126,7 @@ def add_locally(
         spec._replace(zone=spec.zone or f"z{index % DEFAULT_ZONE_COUNT + 1}")
         for index, spec in enumerate(specs)
     ]
-    with translate_keyboard_interrupt("repeat this command to continue"), var.lock_local_cluster():
+    with translate_keyboard_interrupt(growth.REPEAT_ADVICE), var.lock_local_cluster():
         planned = plan(cluster, specs, per_host)
         if planned.region not in cluster.regions:
             _start_and_request(cluster, planned, output)

@@ -127,7 +127,7 @@ class Hints:
         #: These wake the services that deliver hints, and that run the repairs for lost hints.
         self.on_first_hint: Callable[[], None] = lambda: None
         self.on_repair_scheduled: Callable[[], None] = lambda: None
-        #: Whether all hints are rejected, because this node erases its files for good.
+        #: Whether all hints are rejected, because this node is erasing its files to leave.
         self.is_closed = False
         self._stats_by_target: dict[NodeId, TargetHintStats] = {}
         self.subjects = CopyIndex()

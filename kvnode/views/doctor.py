@@ -629,8 +629,7 @@ def _blocked_take_findings(
     """Report the regions whose votes the takes of the other regions lack."""
     statuses = [view.status for view in views if view.status]
     without_vote = {*regions_declared_gone(views)}
-    for status in statuses:
-        without_vote.update(status.returning_regions, status.left_regions)
+    without_vote.update(region for status in statuses for region in status.returning_regions)
     serving = {view.node.region for view in views if view.state is NodeState.READY}
     # Each side of a partition blocks the other, but only one of them may be declared gone.
     cut = [

@@ -112,7 +112,7 @@ def disks_after_retirement(cluster, region):
 
 
 def switch_off(cluster, region):
-    """Stop a retired region's machines for good, and remove them from the cluster's file."""
+    """Stop a retired region's machines permanently, and remove them from the cluster's file."""
     names = [name for name, machine in cluster.nodes.items() if machine.region == region]
     cluster.kill(*(name for name in names if not cluster.nodes[name].process.dead))
     for name in names:

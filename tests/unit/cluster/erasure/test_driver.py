@@ -466,3 +466,16 @@ def test_replay_of_a_free_key_does_not_wait_for_a_followed_backup(fake):
     fake.erase_documents = lambda _: ErasedDocuments("anna", NOW_MS, [skipped], 5000)
     assert fake.replay(receipt)["complete"]
     assert (len(fake.orders), fake.now_s) == (1, 0)
+
+
+def test_run_outlasts_the_cutoff_of_a_key_whose_receipt_names_no_generation(fake):
+    """The node finds no document, and then rejects the tombstone. A replay has only the cutoff."""
+
+    def erase_documents(request):
+        found = ErasedDocument(key_id("k"), "", "not_found", 0)
+        rejected = replace(found, result=None, error="the disk is full")
+        return ErasedDocuments("anna", NOW_MS, [found if request.dry_run else rejected], 5000)
+
+    fake.erase_documents = erase_documents
+    (document,) = fake.receipt("--key", "k", "--missing-ok")["documents"]
+    assert (document["generation"], fake.now_s) == (None, 10)

@@ -142,7 +142,9 @@ class NeighbourMonitor(ServiceBase):
             transport.idle_peers.set_persistent_peers(kept)
             for node in self.remote:
                 self._subscribe_to_liveness(node)
-        transport.set_monitored_peers((*self.local, *monitored))
+        # No request goes to a region that has left, so only a probe finds that its link is dead.
+        left = [peer for peer in region_of if region_of[peer] in self._rings.by_region.former]
+        transport.set_monitored_peers((*self.local, *monitored, *left))
 
     def broadcast[Request: msgspec.Struct, Response: msgspec.Struct | None](
         self,

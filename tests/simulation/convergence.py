@@ -150,8 +150,10 @@ async def ended(cluster):
 
     await cluster.until_none(left, within_s, _LOOK_S)
     purged = [each for each in cluster.watch.purged if each not in cluster.reused_ids]
+    # No founder's file has a spare node of an added region, so the founders reject its queries.
+    strangers = {*cluster.nodes} - {*cluster.rings.nodes} if "adding" in cluster.features else ()
     for document_id in [each for each in purged if not is_secret_id(each)][:_READ_AGAIN]:
-        for via in cluster.machines:
+        for via in (name for name in cluster.machines if name not in strangers):
             try:
                 await cluster.read(via, document_id, read=2)
             except DocumentNotFound:

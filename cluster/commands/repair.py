@@ -25,7 +25,7 @@ from cluster.runners.runner import Replacement
 from kvnode.views import routes
 from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
-from kvnode.views.nodes import AdminJobProgress
+from kvnode.views.nodes import AdminJobProgress, NodeStatus
 
 _InPlaceOption = Annotated[
     bool,
@@ -101,19 +101,37 @@ def _reject_loss_of_takes(cluster: Cluster, replaced: Set[str]) -> None:
     try:
         rings = cluster.send_to_any(routes.RING()).all_regions
         states = cluster.send_to_any(routes.REGIONS())
+        statuses = cluster.send_to_all(routes.STATUS(query=routes.BRIEF)).received
     except ClusterUnreachable:
         # Nodes of a local cluster can be replaced while none is running.
         return
+    # The others may have been replaced by an earlier call, or be lost too.
+    intact = {name for name, status in statuses.items() if not _is_rebuilding(status)} - replaced
     for region, ring in rings.items():
-        if region not in (*states.gone_regions, *states.returning_regions) and any(
-            2 * len(replaced & {*owners}) > len(owners) for owners in ring.owners
-        ):
-            raise UsageError(
-                f"region {region} would lose a majority of some replicas, and with them any take "
-                "that it had not replicated yet. A secret or a document whose home it is could "
-                f"then be taken again. First run `stele region gone {region} --yes` and `stele "
-                f"region back {region}`, or pass --allow-second-takes."
-            )
+        if region in (*states.gone_regions, *states.returning_regions):
+            continue
+        for owners in ring.owners:
+            lost = {*owners} - intact
+            if lost & replaced and 2 * len(lost) > len(owners):
+                raise _loss_of_takes_error(region, sorted(lost - replaced))
+
+
+def _is_rebuilding(status: NodeStatus) -> bool:
+    return bool(status.fenced_partitions) or any(
+        finding.code == "probation" for finding in status.findings or ()
+    )
+
+
+def _loss_of_takes_error(region: str, absent: Sequence[str]) -> UsageError:
+    first = "First run"
+    if absent:
+        first = f"Wait until `stele status` shows {format_list(absent)} as up and rebuilt, or run"
+    return UsageError(
+        f"region {region} would lose a majority of some replicas, and with them any take that it "
+        "had not replicated yet. A secret or a document whose home it is could then be taken "
+        f"again. {first} `stele region gone {region} --yes` and `stele region back {region}`, or "
+        "pass --allow-second-takes."
+    )
 
 
 def repair(

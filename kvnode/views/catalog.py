@@ -1542,8 +1542,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.NOTE,
             symptom="has left the cluster",
             advice=lambda v: (
-                "stop its nodes, and remove them from the cluster file with `stele forget "
-                f"{format_command_arguments(v['names'])}`"
+                # The steps depend on how the nodes run. A first host also has the backup.
+                f"run `stele region retire {format_values(v['region'])}`, which prints what to do "
+                f"with {format_values(v['names'])}"
             ),
             cause="An operator ran `stele region retire`.",
             is_about_setup=True,

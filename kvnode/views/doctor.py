@@ -655,7 +655,7 @@ def _absent_region_findings(absent: Sequence[str], views: Sequence[NodeView]) ->
     for region in absent:
         nodes = [view.node for view in views if view.node.region == region]
         code: FindingCode = "region-left" if region in left else "region-outside"
-        yield make_finding(code, f"region {region}", names=[node.id for node in nodes])
+        yield make_finding(code, f"region {region}", region=region, names=[n.id for n in nodes])
 
 
 def _gone_region_findings(

@@ -6,4 +6,4 @@ This package re-exports the public names of ``docservice.client``, including the
 from docservice.client import *  # noqa: F403 (it defines __all__)
 
 #: The builds of both distributions, ``stele`` and ``stele-client``, read their version here.
-__version__ = "0.9.0"
+__version__ = "0.10.0"

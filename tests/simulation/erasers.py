@@ -143,7 +143,8 @@ class Erasers(Trouble):
         await cluster.until_none(self._unexecuted_orders, _COMPLETE_S, _RETRY_S)
         self._may_poll_all.set()
         await asyncio.gather(*self._returns)
-        await asyncio.wait(self._tasks, timeout=_COMPLETE_S)
+        # A run that has already failed may wait for the follower until its timeout.
+        await asyncio.wait(self._tasks, timeout=max(_TIMEOUTS_S) + _COMPLETE_S)
         for erasure, task in zip(self.all, self._tasks, strict=True):
             if task.done():
                 task.result()

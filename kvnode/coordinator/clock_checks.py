@@ -32,6 +32,18 @@ def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
     return ClockWrong(f"this server is out of service because {why}: use another one")
 
 
+def require_known_time(guard: ClockGuard) -> None:
+    """Raise Unavailable if the time alone is no reason to reject a request."""
+    if guard.is_wrong:
+        raise wrong_clock_error(guard)
+    if guard.state is ClockState.UNKNOWN and guard.jump_ms < 0:
+        # The process keeps the later time, although the step may have corrected its clock.
+        raise Unavailable(
+            "this server's clock has jumped back, and no node has confirmed the time yet: retry, "
+            "or use another server"
+        ).blaming_this_node()
+
+
 def require_clock_independent_result(
     fetched: ReadResult, options: ReadOptions, guard: ClockGuard
 ) -> ReadResult:

@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin import actions
-from kvnode.errors import AdminRequestRefused, StoreError
+from kvnode.errors import AdminRequestRefused, StoreError, Unavailable
 from kvnode.storage.keys import region_state_key
 from kvnode.topology.formats import CHANGED_REGIONS_FORMAT, NEWEST_FORMAT
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import RegionSettings
 from tests.simulation.clients import SAFE
-from tests.simulation.cluster import settings_of
+from tests.simulation.clocks import jump
+from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level, unready_reasons
 from tests.simulation.read_errors import fail_reads, mend_reads
 from tests.simulation.region_changes import (
@@ -342,3 +343,19 @@ async def test_poll_about_a_region_that_has_just_left_finds_nothing_repaired(clu
     ledger = cluster.nodes["a1"].serving.background.region_repair._ledger
     assert ledger.poll_repairs_with_region("b", [(0, 0)]).is_repaired == [False]
     switch_off(cluster, "b")
+
+
+@simulated(GROWING, seeds=1)
+async def test_service_that_started_during_a_jump_calls_no_ticket_expired(cluster):
+    """The nodes of a region that is not added yet cannot tell the service the time."""
+    waiting = await cluster.secrets.create("b1", 300)
+    cluster.kill(DOCS)
+    jump(cluster, 18_000, DOCS, *_NEW)
+    await cluster.restart(DOCS)
+    jump(cluster, -18_000, DOCS, *_NEW)
+    await asyncio.sleep(3.0)
+    with pytest.raises(Unavailable, match="jumped back"):
+        await cluster.secrets.take(DOCS, waiting)
+    await _add(cluster)
+    await asyncio.sleep(3.0)
+    await cluster.secrets.take(DOCS, waiting)

@@ -56,15 +56,17 @@ async def measure_growth(directory: Path, documents: int | None) -> Table:
 
 async def _measure_cluster(cluster: LocalCluster) -> Line:
     servers, nodes = Servers(cluster.running().values()), endpoints(cluster)
-    size, texts = len(nodes), list(contents(2 * _REQUESTS, Random(1)))
+    size, texts = len(nodes), list(contents(3 * _REQUESTS, Random(1)))
     await asyncio.sleep(_SETTLE_S)
     idle = await _measure_rates(cluster, servers, _IDLE_WINDOW_S)
     servers.idle_cores = idle["CPU %"] / 100 * size
     memory = sum(map(_memory_bytes, servers.pids)) / size / 2**20
     ids = await fill(nodes, texts[_REQUESTS:])
     await asyncio.sleep(_SETTLE_S)
-    material = Material(ids, texts)
+    material = Material(ids[:_REQUESTS], texts)
     async with connected(nodes, _CONNECTIONS) as load:
+        # A saturated node has its read leases, but an idle one has let them expire.
+        await load.send(islice(BARE[0].sent(Material(ids[_REQUESTS:], texts)), _REQUESTS))
         busy = [await _busy_us(servers, load, number, material) for number in range(2)]
         per_s = CREATES_PER_S * len(MIX) * size
         sending = load.send(islice(mixed(MIX, material), int(per_s * (_LOAD_WINDOW_S + 1))), per_s)

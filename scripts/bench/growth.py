@@ -13,6 +13,7 @@ from contextlib import closing
 from itertools import islice
 from pathlib import Path
 from random import Random
+from statistics import median
 from typing import Final
 
 from scripts.bench.load import Load, connected
@@ -29,7 +30,8 @@ MIX: Final = ("create", "read", "read", "read", "read")
 #: Background work that is triggered by a start or a bulk load has finished after this time.
 _SETTLE_S: Final = 5.0
 _IDLE_WINDOW_S: Final = 10.0
-_LOAD_WINDOW_S: Final = 6.0
+#: The median of several windows leaves out a round of anti-entropy, which may fall into any one.
+_LOAD_WINDOW_S, _LOAD_WINDOWS = 3.0, 3
 #: Requests per burst. Every document is read only once, so that no cache can serve it.
 _REQUESTS: Final = 2_000
 #: Connections per node, as in the other benchmarks, so that a node can batch requests.
@@ -65,12 +67,14 @@ async def _measure_cluster(cluster: LocalCluster) -> Line:
     await asyncio.sleep(_SETTLE_S)
     material = Material(ids[:_REQUESTS], texts)
     async with connected(nodes, _CONNECTIONS) as load:
-        # A saturated node has its read leases, but an idle one has let them expire.
-        await load.send(islice(BARE[0].sent(Material(ids[_REQUESTS:], texts)), _REQUESTS))
+        # A node's first read lease needs a repair, which would count as the cost of the reads.
+        warm_up = islice(BARE[0].sent(Material(ids[_REQUESTS:], texts)), _REQUESTS)
+        await load.send(warm_up, _REQUESTS / _SETTLE_S)
         busy = [await _busy_us(servers, load, number, material) for number in range(2)]
         per_s = CREATES_PER_S * len(MIX) * size
-        sending = load.send(islice(mixed(MIX, material), int(per_s * (_LOAD_WINDOW_S + 1))), per_s)
-        _, used = await asyncio.gather(sending, _measure_rates(cluster, servers, _LOAD_WINDOW_S))
+        count = int(per_s * (_LOAD_WINDOWS * _LOAD_WINDOW_S + 1))
+        sending = load.send(islice(mixed(MIX, material), count), per_s)
+        _, used = await asyncio.gather(sending, _median_rates(cluster, servers))
     return {
         "nodes": size,
         "regions": len(cluster.regions),
@@ -90,6 +94,11 @@ async def _busy_us(servers: Servers, load: Load, number: int, material: Material
     """
     _, cpu_us = await servers.burst(load, islice(BARE[number].sent(material), _REQUESTS))
     return cpu_us / _REQUESTS
+
+
+async def _median_rates(cluster: LocalCluster, servers: Servers) -> dict[str, float]:
+    windows = [await _measure_rates(cluster, servers, _LOAD_WINDOW_S) for _ in range(_LOAD_WINDOWS)]
+    return {column: median(window[column] for window in windows) for column in windows[0]}
 
 
 async def _measure_rates(

@@ -30,19 +30,19 @@ from docservice.client.retrying import ROUTING_CACHE_TTL_S
 from kvnode.topology.settings import NODES_MAX, SCRUB_INTERVAL_S, LifecycleSettings
 from kvnode.topology.watching import FULL_MESH_NODES_MAX
 
-#: Each coefficient has its unit and its source: a row of ``make bench`` or ``make growth`` (the
-#: difference between 12 and 3 nodes), or the section on large databases in
+#: Each coefficient has its unit and its source: a row of ``make bench`` or ``make growth`` (which
+#: compare 12 nodes with 3), or the section on large databases in
 #: docs/internals/performance.md. The costs of a read and a create vary from run to run, so they
 #: only approximate the saturated rows of ``make bench PEERS=1``. A test checks the difference.
 RESOURCE_COST_COEFFICIENTS: Final = {
-    "read": 48.0,  # us of CPU for a read on a replica; bench: read, R=1
-    "hop": 307.0,  # us to forward a read to another node; growth
-    "routed": 1.0,  # a routed read's cost in a large cluster, to three nodes; growth
-    "create": 200.0,  # us for a create, on all replicas together; bench: create, W=1
-    "ship": 216.0,  # us for a write from another region; growth
-    "rest": 0.0072,  # cores used by an idle node; growth
-    "link": 9.9e-05,  # cores used by an idle connection to a peer; growth
-    "process": 67e6,  # bytes of memory for the node's process; growth
+    "read": 55.0,  # us of CPU for a read on a replica; bench: read, R=1
+    "hop": 149.0,  # us more for a read that is forwarded; routing: any node, to 3
+    "routed": 1.02,  # a routed read's cost in a large cluster, to three nodes; routing
+    "create": 240.0,  # us for a create, on all replicas together; bench: create, W=1
+    "ship": 222.0,  # us for a write from another region; growth
+    "rest": 0.0041,  # cores used by an idle node; growth
+    "link": 3.3e-05,  # cores used by an idle connection to a peer; growth
+    "process": 100e6,  # bytes of memory for the node's process; growth
     "index": 0.01,  # memory for table indexes, as a fraction of the database; large databases
     "engine": 192 * 2**20,  # bytes of LevelDB's write buffers and cache, as configured
     "overhead": 135,  # bytes on disk per document, besides its content; large databases
@@ -57,15 +57,15 @@ RESOURCE_COST_COEFFICIENTS: Final = {
     # The tables of a node with 1,000 secrets, before and after their takes.
     "secret overhead": 240,  # bytes on disk per waiting secret, besides its ciphertext
     "secret tombstone": 220,  # bytes on disk per tombstone of a secret
-    "scrub": 9.0,  # us to scrub a record and check its sealing key; bench: history
+    "scrub": 5.2,  # us to scrub a record and check its sealing key; bench: history
     # ``make bench ONLY=logins`` prints the values that fit its run. Each is for one replica.
-    "keyed write": 860.0,  # us for a create with a key, a take or a delete
-    "keyed write bytes": 1_340,  # bytes written for the same, besides the content
-    "removal": 150.0,  # us of deferred work for a short-lived document
-    "removal bytes": 320,  # bytes written for the same
+    "keyed write": 1_010.0,  # us for a create with a key, a take or a delete
+    "keyed write bytes": 1_350,  # bytes written for the same, besides the content
+    "removal": 94.0,  # us of deferred work for a short-lived document
+    "removal bytes": 350,  # bytes written for the same
     # ``make bench ONLY=secrets`` prints these, also for one replica.
-    "secret": 1_080.0,  # us for a secret's create and its take, with TLS and 12 clients
-    "secret removal": 80.0,  # us to purge its tombstone, at one secret a second
+    "secret": 1_335.0,  # us for a secret's create and its take, with TLS and 12 clients
+    "secret removal": 96.0,  # us to purge its tombstone, at one secret a second
 }
 
 #: A node's resource limits. They are chosen, not measured: they leave CPU for peaks and for a

@@ -55,24 +55,23 @@ def test_capacity_model_matches_the_measurements_within_tolerance():
 def test_capacity_model_coefficients_match_the_growth_measurements():
     """After a new measurement, this test shows whether the model must be updated."""
     few, many = PROCESSES[0], PROCESSES[-1]
-    # The smallest cluster in which a node may have to ask another one for a document.
-    asking = next(one for one in PROCESSES if one["nodes"] > COPIES * one["regions"])
+    shipping = next(one for one in PROCESSES if one["nodes"] == 12)
     link = (many["CPU %"] - few["CPU %"]) / 100 / (many["nodes"] - few["nodes"])
-    asked = 1 - COPIES * asking["regions"] / asking["nodes"]
     measured = {
         "link": link,
         "rest": few["CPU %"] / 100 - link * (few["nodes"] - 1),
-        "hop": (asking["a read, us"] - few["a read, us"]) / asked,
-        "ship": (asking["a create, us"] - few["a create, us"]) / (asking["regions"] - 1),
+        "ship": (shipping["a create, us"] - few["a create, us"]) / (shipping["regions"] - 1),
     }
     for name, value in measured.items():
         assert RESOURCE_COST_COEFFICIENTS[name] == pytest.approx(value, rel=0.02), name
 
 
-def test_modelled_cost_of_a_routed_read_matches_the_measurement():
+def test_modelled_costs_of_routed_and_forwarded_reads_match_the_measurement():
     [read] = [line for line in lines_of("routing") if line[""] == "read"]
-    measured = float(read["routed, to 3"].split()[0])
-    assert RESOURCE_COST_COEFFICIENTS["routed"] == pytest.approx(max(measured, 1), abs=0.01)
+    routed, any_node = (float(read[f"{way}, to 3"].split()[0]) for way in ("routed", "any node"))
+    assert RESOURCE_COST_COEFFICIENTS["routed"] == pytest.approx(max(routed, 1), abs=0.01)
+    modelled = request_us(12, 1, reads=1) / request_us(3, 1, reads=1)
+    assert modelled == pytest.approx(any_node, rel=0.02)
 
 
 def test_idle_work_per_node_does_not_grow_with_cluster_size():

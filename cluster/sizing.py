@@ -30,10 +30,10 @@ from docservice.client.retrying import ROUTING_CACHE_TTL_S
 from kvnode.topology.settings import NODES_MAX, SCRUB_INTERVAL_S, LifecycleSettings
 from kvnode.topology.watching import FULL_MESH_NODES_MAX
 
-#: Each coefficient has its unit and its source: a row of ``make bench`` or ``make growth`` (which
-#: compare 12 nodes with 3), or the section on large databases in
-#: docs/internals/performance.md. The costs of a read and a create vary from run to run, so they
-#: only approximate the saturated rows of ``make bench PEERS=1``. A test checks the difference.
+#: Each coefficient has its unit and its source: a row of ``make bench`` or ``make growth`` (12
+#: nodes compared with 3), or the section on large databases in docs/internals/performance.md. The
+#: costs of a read and a create vary from run to run, so they only approximate the saturated rows of
+#: ``make bench PEERS=1``. A test checks the difference.
 RESOURCE_COST_COEFFICIENTS: Final = {
     "read": 55.0,  # us of CPU for a read on a replica; bench: read, R=1
     "hop": 149.0,  # us more for a read that is forwarded; routing: any node, to 3
